@@ -6,7 +6,7 @@
 - ``member`` manages this node's cluster membership, and ``session`` its connection to a manager.
 - ``networks`` attaches containers to networks. It uses ``dataplane`` (the kernel), ``gossip``
   (other nodes), ``endpoints``, ``dns``, ``balancer`` (services) and ``ports`` (published ports).
-- ``keeper`` and ``dns_standby`` keep sockets open and answer DNS queries while no daemon runs.
+- ``keeper`` and ``keeper_main`` serve sockets and take stop orders while no daemon runs.
 - ``policy`` enforces network policies, and ``flows`` records connections.
 - ``fastpath`` caches forwarding decisions in BPF programs.
 - ``runtime`` runs containers, and ``tasks`` runs service tasks in them.

@@ -51,30 +51,52 @@ class Process:
     """The Popen object, or None if a previous agent started the process."""
 
 
-async def adopt(pid_path: Path) -> Process | None:
-    """Return the process that a previous agent started, if it is still running.
-
-    A process of a different version is stopped instead.
-    """
+def _open_recorded(pid_path: Path) -> tuple[Process, str] | None:
+    """Return the process in a pid file and its version, or None if it no longer runs."""
     try:
-        known = json.loads(pid_path.read_bytes())  # noqa: ASYNC240  # in memory
+        known = json.loads(pid_path.read_bytes())
         pid = int(known["pid"])
         started = str(known["started"])
         fd = libc.pidfd_open(pid)
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    if start_time(pid) != started or _has_ended(fd):  # a zombie keeps its start time
+    if start_time(pid) != started or is_readable(fd):  # a zombie keeps its start time
         os.close(fd)
         return None
-    if known.get("version") != version():
-        log.info("process.outdated", pid=pid, file=pid_path.name)
-        try:
-            await _stop(fd)
-        finally:
-            os.close(fd)
+    return Process(pid=pid, fd=fd, child=None), known.get("version")
+
+
+def kill(pid_path: Path) -> bool:
+    """Kill the process in a pid file, and wait for its end. Return False if none is running."""
+    recorded = _open_recorded(pid_path)
+    if recorded is None:
+        return False
+    process, _ = recorded
+    with contextlib.suppress(ProcessLookupError):
+        libc.pidfd_send_signal(process.fd, signal.SIGKILL)
+    is_readable(process.fd, STOP_TIMEOUT)
+    os.close(process.fd)
+    return True
+
+
+async def adopt(pid_path: Path) -> Process | None:
+    """Return the process that a previous agent started, if it is still running.
+
+    A process of a different version is stopped instead.
+    """
+    recorded = _open_recorded(pid_path)
+    if recorded is None:
         return None
-    log.info("process.adopted", pid=pid, file=pid_path.name)
-    return Process(pid=pid, fd=fd, child=None)
+    process, its_version = recorded
+    if its_version != version():
+        log.info("process.outdated", pid=process.pid, file=pid_path.name)
+        try:
+            await _stop(process.fd)
+        finally:
+            os.close(process.fd)
+        return None
+    log.info("process.adopted", pid=process.pid, file=pid_path.name)
+    return process
 
 
 async def stop(pid_path: Path) -> None:
@@ -120,10 +142,14 @@ def start(
     if child.stdin is not None:
         with contextlib.suppress(OSError), child.stdin:
             child.stdin.write(message)
-    record = {"pid": child.pid, "started": start_time(child.pid), "version": version()}
-    pid_path.write_text(json.dumps(record))
+    write_pid_file(pid_path, child.pid)
     log.info("process.started", pid=child.pid, file=pid_path.name)
     return Process(pid=child.pid, fd=libc.pidfd_open(child.pid), child=child)
+
+
+def write_pid_file(pid_path: Path, pid: int) -> None:
+    """Record a process, so that a later agent can find it. Raises OSError."""
+    pid_path.write_text(json.dumps({"pid": pid, "started": start_time(pid), "version": version()}))
 
 
 async def run_api(command: Sequence[str], pid_path: Path, sockets: Collection[int]) -> int | None:
@@ -193,10 +219,11 @@ async def output(name: str, *command: str, env: Mapping[str, str], within: float
     return printed.decode(errors="replace")
 
 
-def _has_ended(fd: int) -> bool:
+def is_readable(fd: int, seconds: float = 0) -> bool:
+    """Like :func:`readable`, but block the calling thread."""
     poller = select.poll()
     poller.register(fd, select.POLLIN)
-    return bool(poller.poll(0))
+    return bool(poller.poll(seconds * 1000))
 
 
 async def _stop(fd: int) -> None:
@@ -240,20 +267,3 @@ def start_time(pid: int) -> str:
     except OSError:
         return ""
     return stat.rpartition(")")[2].split()[19]
-
-
-def start_keeper(standby: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
-    """Start a shell that holds descriptors open, and execs ``standby`` when the agent exits.
-
-    The shell detects the exit by the end of its standard input.
-    """
-    return subprocess.Popen(
-        ["/bin/sh", "-c", 'read -r _; exec "$@"', "swarm-keeper", *standby],
-        stdin=subprocess.PIPE,
-        # Do not hold the daemon's output open, or its readers would never see EOF.
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        pass_fds=descriptors,
-        cwd="/",
-        start_new_session=True,
-    )

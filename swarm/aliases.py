@@ -33,6 +33,7 @@ MOVED = {
     "agent.balancer.port_directory": "agent.ports.directory",
     "agent.dataplane.plan.reachability": "agent.dataplane.plan.liveness_detector",
     "agent.dataplane.plan.roll_call": "agent.dataplane.plan.liveness_probe",
+    "agent.dns_standby": "agent.keeper_main",
     "agent.keeper.handover": "agent.keeper.protocol",
     "agent.networks.route_keeper": "agent.networks.route_updater",
     "agent.nft.keeper": "agent.nft.writer",

@@ -145,6 +145,9 @@ ENGINE_PROBLEM_PREFIX: Final = "the container engine at "
 ENGINE_LOST_LABEL: Final = "overswarm.engine-lost"
 """Engine label of a node whose engine has been down for so long that its tasks should move."""
 
+KEEPER_NAME: Final = "swarm-keeper"
+"""The name of the process that stands in for the daemon while none runs."""
+
 RESTART_NOTICE: Final = (
     "its daemon is stopped, restarting or locked. "
     "Run 'systemctl start swarm' or 'swarm unlock' there, or drain the node to move its tasks now"

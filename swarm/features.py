@@ -43,11 +43,11 @@ class Feature(StrEnum):
     HANDOVER = "handover"
     """Support, as a manager, for keeping a task until its replacement is prepared."""
     WITNESS = "witness"
-    """Support for confirming to the leader that the host of a stopped daemon is alive."""
+    """Compatibility with 0.7 and earlier: their leaders have other nodes probe a stopped one."""
     SCHEDULER_LEASES = "scheduler-leases"
     """Support, as a manager, for storing the leases of external schedulers."""
     STOP_LEASE = "stop-lease"
-    """Support for stopping tasks when a lease ends and, as a manager, for granting leases."""
+    """Compatibility with 0.7: only that release reports this. It stops tasks when a lease ends."""
     BRIDGED_NETWORKS = "bridged-networks"
     COMPOSE = "compose"
     """Support for the labels in :mod:`swarm.settings.compose`."""
@@ -55,5 +55,5 @@ class Feature(StrEnum):
     """Support for the tasks of ``swarm service run`` and, as a manager, for removing them."""
 
 
-SUPPORTED: Final = ",".join(sorted(Feature))
+SUPPORTED: Final = ",".join(sorted(set(Feature) - {Feature.STOP_LEASE}))
 """The value of the features label on nodes that run this release."""

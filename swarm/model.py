@@ -251,11 +251,13 @@ class NodeDescription:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeLease:
-    """The time for which a stopped daemon keeps its tasks, and what happens to them afterwards.
+    """The time for which the managers wait for a stopped daemon.
+
+    A node that is down has one for as long as its keeper answers and its tasks may still run.
 
     Attributes:
-        stopping: the tasks that the node then stops, with their stop grace periods in nanoseconds.
-        staying: the replicas that keep running, and so must not start elsewhere.
+        stopping, staying: empty. Compatibility with 0.7: it lists the tasks that the node stops at
+            the end of the lease, and those that it keeps.
     """
 
     duration: int | None = None
@@ -265,14 +267,26 @@ class NodeLease:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class KeeperContact:
+    """The IP address and the key with which managers order a node's keeper to stop tasks."""
+
+    address: str = ""
+    key: bytes = field(default=b"", repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """A node's state as observed by the managers. ``addr`` is an address without a port."""
+    """A node's state as observed by the managers. ``addr`` is an address without a port.
+
+    Only the managers' store has ``keeper``; it is None in every API.
+    """
 
     state: NodeState = NodeState.UNKNOWN
     message: str = ""
     addr: str = ""
     presence: NodePresence = NodePresence.AWAITED
     lease: NodeLease | None = None
+    keeper: KeeperContact | None = field(default=None, metadata={"secret": True})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

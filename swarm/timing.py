@@ -109,17 +109,14 @@ STOP_LEASE: Final = 45.0
 MAX_STOP_LEASE: Final = 300.0
 """The longest lease that a daemon can ask for."""
 
-LEASE_MARGIN: Final = 2.0
-"""Time by which the managers outwait the keeper process, which may be late."""
+KEEPER_INTERVAL: Final = 1.0
+"""Time between two of the leader's orders to the keeper of an absent node."""
 
-WITNESS_PAUSE: Final = 1.0
-"""Pause between two rounds of probes of a stopped daemon's host."""
+KEEPER_TIMEOUT: Final = 3.0
+"""How long the leader waits for the answer to one such order."""
 
 MIN_HOST_SILENCE: Final = 10.0
 """Least time without an answer after which that host is dead, however short the period is."""
-
-MAX_STAY: Final = 1800.0
-"""Longest time after a lease for which a task that still runs holds back its replacement."""
 
 AFFINITY_HOLD: Final = 38.0
 """Time for which clients with affinity stay with the tasks of a peer that gossip has lost."""

@@ -2,7 +2,7 @@
 
 - :mod:`agent.dns.service` starts and stops each container's server. Start reading here.
 - :mod:`agent.dns.redirect` opens the sockets in the container's network namespace.
-  :mod:`agent.keeper` keeps them open for :mod:`agent.dns_standby` while the daemon restarts.
+  :mod:`agent.keeper` keeps them open for :mod:`agent.keeper_main` while the daemon restarts.
 - :mod:`agent.dns.server` answers from the name table, and forwards all other queries.
 - :mod:`agent.dns.names` is the name table, and :mod:`agent.dns.records` fills it from endpoints.
 - :mod:`agent.dns.messages` parses queries and builds replies.

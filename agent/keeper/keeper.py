@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 import subprocess
-import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
 import structlog
 
+from agent import processes
 from agent.keeper import legacy, protocol
 from agent.keeper.protocol import API, DNS, PORT, QUEUE, READY, Held
-from agent.processes import readable, start_keeper
+from agent.keeper.shell import start_keeper
+from agent.processes import readable
 from agent.watched import next_poll
 
 POLL_SECONDS: Final = 1.0
 START_SECONDS: Final = 10.0
 """How long a stopping daemon waits for the keeper process to answer DNS queries."""
+
+PID_FILE: Final = "keeper.pid"
 
 log = structlog.get_logger(component="keeper")
 
@@ -67,6 +69,7 @@ class SocketKeeper:
 
     def take_over(self) -> None:
         """Receive the previous daemon's sockets from its keeper process. This call blocks."""
+        legacy.cancel_stop_timer(self._path.parent)
         self._inherit(self._path, socket.SOCK_SEQPACKET, protocol.receive)
         if not self.inherited[API]:
             self._inherit(self._path.with_name(legacy.CONTROL), socket.SOCK_STREAM, legacy.receive)
@@ -79,6 +82,11 @@ class SocketKeeper:
         self._previous[previous] = set()
         with contextlib.suppress(OSError):  # there is no keeper
             previous.connect(str(path))
+            if not processes.is_readable(previous.fileno(), protocol.TIMEOUT):
+                # Its sockets are lost, but while it lives, nobody can bind their ports again.
+                is_killed = processes.kill(self._path.with_name(PID_FILE))
+                log.warning("keeper.unresponsive", seconds=protocol.TIMEOUT, killed=is_killed)
+                return
             for held in receive(previous):
                 if held.kind not in protocol.KINDS or not held.is_needed:
                     held.close()
@@ -169,7 +177,7 @@ class SocketKeeper:
             self._process.wait()
         self._disconnect()
         self._process = None
-        for path in (self._path, self._path.with_name(legacy.CONTROL)):
+        for path in (self._path, *map(self._path.with_name, (PID_FILE, legacy.CONTROL))):
             path.unlink(missing_ok=True)
 
     def _disconnect(self) -> None:
@@ -209,6 +217,5 @@ class SocketKeeper:
         self._queues = (main, _Queue())
         with protocol.listen(self._path, socket.SOCK_SEQPACKET) as control:
             descriptors = (main.reader.fileno(), control.fileno())
-            arguments = map(str, (self._path.parent, os.getpid(), *descriptors))
-            command = (sys.executable, "-P", "-m", "agent.dns_standby", *arguments)
-            self._process = start_keeper(command, descriptors)
+            self._process = start_keeper(self._path.parent, descriptors)
+        processes.write_pid_file(self._path.with_name(PID_FILE), self._process.pid)

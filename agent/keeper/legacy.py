@@ -4,8 +4,10 @@ In 0.3.0, the socket has its own keeper process. When the daemon exits, that kee
 ``agent/api/standby.py LISTENER CONTROL PATH INODE COMMAND...`` from whichever release is installed.
 It sends the listener together with one byte, and exits when it receives a byte in reply.
 
-Compatibility with 0.3 and earlier: this is the module's only purpose. Do not rename it, because a
-running daemon treats the disappearance of this file as a downgrade to 0.3.0.
+The module also cancels the timer with which a keeper of 0.7.0 stops tasks.
+
+Compatibility with 0.7 and earlier: these are the module's only purposes. Do not rename it, because
+a running daemon treats the disappearance of this file as a downgrade to 0.3.0.
 """
 
 from __future__ import annotations
@@ -19,11 +21,18 @@ from typing import Final
 
 from agent.keeper import protocol
 from agent.keeper.protocol import API, Held
+from agent.keeper.shell import start_shell
 from agent.keeper.standby import POLL_SECONDS, Standby
-from agent.processes import readable, start_keeper
+from agent.processes import readable
 from agent.supervision import first_of
 
 CONTROL: Final = "keeper.sock"
+
+
+def cancel_stop_timer(run_dir: Path) -> None:
+    """Keep a keeper of 0.7.0 from stopping tasks at the end of its daemon's lease."""
+    for marker in run_dir.glob("lease-*"):
+        marker.unlink(missing_ok=True)
 
 
 def receive(channel: socket.socket) -> list[Held]:
@@ -51,7 +60,8 @@ def leave_if_downgraded(held: Held) -> None:
             script = Path(__file__).parents[1] / "api" / "standby.py"
             arguments = (script, *descriptors, held.path, Path(held.path).stat().st_ino)
             api = (*held.settings[0], "--listen-fd", descriptors[0])
-            start_keeper([sys.executable, "-I", *map(str, (*arguments, *api))], descriptors)
+            command = [sys.executable, "-I", *map(str, (*arguments, *api))]
+            start_shell('exec "$@"', command, Path(held.path).parent, descriptors)
 
 
 def _listen(held: Held) -> socket.socket:

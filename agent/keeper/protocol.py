@@ -23,8 +23,8 @@ API: Final = "api"
 PORT: Final = "port"
 GUARD: Final = "guard"
 ESP: Final = "esp"
-LEASE: Final = "lease"
-KINDS: Final = (DNS, API, ESP, PORT, GUARD, LEASE)
+ORDERS: Final = "orders"
+KINDS: Final = (DNS, API, ESP, PORT, GUARD, ORDERS)
 QUEUE: Final = "queue"
 """The kind of a socket that has more entries to read. Only keeper processes receive one."""
 READY: Final = "ready"

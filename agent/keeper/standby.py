@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from pathlib import Path
 from typing import Final, TypeAlias
 
+import structlog
+
 from agent import processes
 from agent.crashes import read_crashes
 from agent.keeper import protocol
@@ -30,6 +32,9 @@ The sockets are closed when it returns.
 """
 
 
+log = structlog.get_logger(component="keeper")
+
+
 class Standby:
     """Holds sockets until the next daemon has them, or none is needed any more."""
 
@@ -47,9 +52,11 @@ class Standby:
 
         async def serve(held: Held) -> None:
             with contextlib.closing(held):
-                with contextlib.suppress(Exception):  # the next daemon still needs the sockets
+                try:
                     if held.kind in stand_ins:
                         return await stand_ins[held.kind](held)
+                except Exception:  # The next daemon still needs the sockets.
+                    log.exception("keeper.duty.failed", kind=held.kind, key=held.key)
                 return await asyncio.Future[None]()
 
         async with asyncio.TaskGroup() as group:
@@ -100,14 +107,20 @@ class Standby:
         if not read_crashes(self._path.parent).is_repeated:
             await asyncio.sleep(GRACE_SECONDS)
         while True:
-            await self._successor.until(lambda: self._successor.value is None)
-            await first_of(self._successor.until(lambda: self._successor.value), _run_api(held))
-            await asyncio.sleep(POLL_SECONDS)
+            await self.without_successor(lambda: _run_api(held))
+
+    async def without_successor(self, duty: Callable[[], Awaitable[None]]) -> None:
+        """Wait until no daemon is taking over, run a duty until one does, and then pause."""
+        await self._successor.until(lambda: self._successor.value is None)
+        await first_of(self._successor.until(lambda: self._successor.value), duty())
+        await asyncio.sleep(POLL_SECONDS)
 
 
 async def _run_api(held: Held) -> None:
     listener = held.sockets[0].fileno()
     await readable(listener)
     pid_path = Path(held.path).with_name(processes.API_PID_FILE)
-    with contextlib.suppress(HostError):
+    try:
         await processes.run_detached_api(held.settings[0], pid_path, listener)
+    except HostError as error:
+        log.warning("keeper.api.failed", reason=str(error))

@@ -72,13 +72,17 @@ class InitProcess:
             return isinstance(error, ProcessLookupError | FileNotFoundError)
         return status["State"][0] in {"Z", "X"} and int(status["Threads"][0]) <= 1
 
+    def send_signal(self, number: int) -> None:
+        """Send a signal if possible. Only :meth:`has_ended` shows whether it has worked."""
+        with contextlib.suppress(OSError):
+            libc.pidfd_send_signal(self._directory, number)
+
     async def stop(self, stop_signal: str, grace: float) -> bool:
         """Signal the process, kill it after ``grace`` seconds, and return whether it has ended."""
         loop = asyncio.get_running_loop()
         steps = (signal_number(stop_signal), grace), (signal.SIGKILL, KILL_TIMEOUT)
         for number, seconds in steps:
-            with contextlib.suppress(OSError):  # the result shows whether it worked
-                libc.pidfd_send_signal(self._directory, number)
+            self.send_signal(number)
             deadline = loop.time() + seconds
             while loop.time() < deadline:
                 if self.has_ended():

@@ -25,9 +25,9 @@ from agent.member.join import manager_addresses
 from agent.member.manager import ManagerProcess, current_config, join_config, stop_orphan
 from agent.member.manager_client import ClusterStatus
 from agent.member.parts import MEMBER_PARTS, MemberParts
-from agent.member.restart import hold_lease
 from agent.member.running import Companion, RunningMember
 from agent.member.state import MemberInfo, RunDirectory, StateDirectory
+from agent.member.stop_orders import KeeperBriefer
 from agent.networks import Networks
 from agent.runtime.runtime import Runtime
 from agent.session.events import SessionPhase
@@ -154,6 +154,7 @@ class Member:
         self._companions: Sequence[Companion] = ()
         self._dns = dns
         self._keeper = keeper
+        self._briefer = KeeperBriefer(settings, keeper, parts.order_listener)
         self._esp_socket = esp_socket
         self._runtime = runtime
         self.engine = parts.engine(settings.engine)
@@ -203,9 +204,12 @@ class Member:
                 "that this node joined with, if any; or run 'swarm leave --force' and join again"
             )
             log.warning("member.damaged", reason=self.damage)
+        if self.info is None and not self.damage:
+            self._briefer.forget()
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self.state_dir.disk.flush)
             group = await stack.enter_async_context(self._group)
+            self._briefer.take_over(self.info, group)
             group.create_task(self.engine.run())
             group.create_task(self._plugins.run())
             if self.info is not None:
@@ -459,7 +463,8 @@ class Member:
         if self._keeper is not None:
             self._keeper.release(PORT)
             self._keeper.release(GUARD)
-            hold_lease(self._keeper, self.settings.run_dir, ())
+        await self._briefer.stop_listening()
+        self._briefer.forget()
         await self._plugins.withdraw()
         self.info = None
         self.changes.notify()
@@ -683,6 +688,7 @@ class Member:
             crash_problem=lambda: self.crash_problem,
             accepted=accepted,
             keeper=self._keeper,
+            briefer=self._briefer,
             parts=self._parts,
         )
         self._failure = ""

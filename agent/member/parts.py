@@ -13,6 +13,7 @@ from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.flows import FlowRecorder
 from agent.gossip import Gossip
+from agent.keeper.order_listener import OrderListener
 from agent.linux import privileges
 from agent.member.certificate import load_credentials
 from agent.member.manager import ManagerProcess
@@ -37,6 +38,7 @@ class MemberParts:
     manager_client: Callable[..., ManagerClient] = ManagerClient
     restore_watcher: Callable[..., RestoreWatcher] = RestoreWatcher
     gossip: Callable[..., Gossip] = Gossip
+    order_listener: Callable[[Path], OrderListener] = OrderListener
     dataplane: Callable[..., Dataplane] = Dataplane
     flows: Callable[..., FlowRecorder] = FlowRecorder
     engine: Callable[[Path | None], HostEngine] = HostEngine

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import ipaddress
 import random
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -33,9 +33,10 @@ from agent.member.gossiping import Gossiping
 from agent.member.nat import NatCheck
 from agent.member.parts import MEMBER_PARTS, MemberParts
 from agent.member.renewal import CertificateRenewer
-from agent.member.restart import announce_restart, hold_lease, stop_orders, take_over_lease
+from agent.member.restart import announce_restart
 from agent.member.restored_manager import notify_unseen_nodes
 from agent.member.state import MemberInfo, RunDirectory, SavedSession, StateDirectory
+from agent.member.stop_orders import KeeperBriefer
 from agent.networks import Networks, NetworkService
 from agent.runtime.runtime import Runtime
 from agent.session.core import SessionCore
@@ -54,6 +55,7 @@ from agent.session.events import (
 )
 from agent.session.service import Session
 from agent.supervision import supervise
+from agent.tasks.container import Observed
 from agent.tasks.devices import DeviceWatcher
 from agent.tasks.host import ImageHost
 from agent.tasks.outage import is_long_outage, report_long_outages
@@ -100,6 +102,7 @@ class RunningMember:
         install: stores a renewed certificate and follows a change of role.
         changes: is notified after each event of the session, when a part has started or failed, and
             when ``problem`` changes.
+        briefer: prepares the keeper process for stop orders.
         address_problem: returns which of its addresses the host has lost, if any.
         crash_problem: returns an error message if the daemon is in a crash loop.
         esp_socket: holds the socket of encrypted networks between two data planes.
@@ -126,6 +129,7 @@ class RunningMember:
         plugins: Plugins,
         install: Callable[[Credentials], Awaitable[None]],
         changes: Changes,
+        briefer: KeeperBriefer,
         address_problem: Callable[[], str] = str,
         crash_problem: Callable[[], str] = str,
         esp_socket: KeptSocket | None = None,
@@ -141,6 +145,7 @@ class RunningMember:
         self._run_dir = RunDirectory(settings.run_dir)
         self._dns = dns
         self._keeper = keeper
+        self._briefer = briefer
         self._esp_socket = esp_socket
         self._runtime = runtime
         self._plugins = plugins
@@ -180,6 +185,7 @@ class RunningMember:
             describe=self._describe,
             on_event=self._on_event,
             problem=lambda: self.problem,
+            keeper=lambda: briefer.contact(info),
         )
         self._renewer = CertificateRenewer(
             credentials,
@@ -283,8 +289,7 @@ class RunningMember:
             if self._is_joining:
                 await self._prepare_first_session()
             group.create_task(self.session.run())
-            if keeper := self._keeper:
-                group.create_task(take_over_lease(keeper, self._settings.run_dir, self.session))
+            group.create_task(self._brief_keeper())
             for companion in companions:
                 group.create_task(companion(self.session))
             group.create_task(self._renewer.run())
@@ -322,19 +327,21 @@ class RunningMember:
     def _other_managers(self) -> list[str]:
         return [peer.addr for peer in self._info.others(self.session.managers)]
 
+    async def _brief_keeper(self) -> None:
+        def containers() -> Mapping[str, Observed]:
+            return {} if self._tasks is None else self._tasks.observed()
+
+        def engine_root() -> Path:
+            engine = self._plugins.engine.last
+            return engine.root if engine else Path("/")
+
+        node_id, host = self._info.node_id, self.gossiping.host
+        await self._briefer.follow(self.session, node_id, host, containers, engine_root)
+
     async def announce_restart(self) -> None:
-        """Ask the managers for a lease, and have the keeper process enforce its end."""
-        answer = await announce_restart(
-            self.session, self._settings.stop_lease, stays_up=self._parts.host_stays_up
-        )
-        if answer is None or self._keeper is None:
-            return
-        ends_at, lease = answer
-        containers = {} if self._tasks is None else self._tasks.halt()
-        engine = self._plugins.engine.last
-        orders = stop_orders(lease, self.session, containers, engine.root if engine else Path("/"))
-        if orders:
-            hold_lease(self._keeper, self._settings.run_dir, [[str(ends_at)], *orders])
+        """Ask the managers for a lease, both directly and through the keeper process."""
+        seconds, stays_up = self._settings.stop_lease, self._parts.host_stays_up
+        await announce_restart(self.session, seconds, stays_up, self._briefer.ask_for_lease)
 
     async def leave(self) -> None:
         """Stop tasks, detach everything and leave gossip; cancel ``run`` afterwards."""
@@ -357,6 +364,7 @@ class RunningMember:
                 self.failure = ""
                 self._changes.notify()
                 await self._changes.until(self.gossiping.keys)
+                await self._briefer.stop_listening()
                 await supervise(
                     lambda: self.gossiping.run(networks.local, dataplane, self._gossip_started),
                     self._gossip_failed,

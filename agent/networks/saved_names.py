@@ -1,4 +1,4 @@
-"""Loads the DNS names and outbound rules saved by the agent, for :mod:`agent.dns_standby`."""
+"""Loads the DNS names and outbound rules saved by the agent, for :mod:`agent.keeper_main`."""
 
 from __future__ import annotations
 

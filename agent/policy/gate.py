@@ -3,7 +3,7 @@
 The addresses in a DNS answer are allowed before the container receives the answer.
 
 The addresses are elements of the sets that :mod:`agent.policy.outbound` describes. The kernel
-expires them and no agent replaces them, so they hold across restarts, and :mod:`agent.dns_standby`
+expires them and no agent replaces them, so they hold across restarts, and :mod:`agent.keeper_main`
 can add more meanwhile.
 """
 

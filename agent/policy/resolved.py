@@ -1,6 +1,6 @@
 """Stores the DNS lookups of containers with outbound rules, in memory and in a journal.
 
-Times are those of the monotonic clock, which the agent, its successors and :mod:`agent.dns_standby`
+Times are those of the monotonic clock, which the agent, its successors and :mod:`agent.keeper_main`
 share.
 """
 

@@ -46,6 +46,7 @@ from swarm.errors import SwarmError, UnavailableError, UnimplementedError, WireE
 from swarm.identity.certs import MANAGER_NAME, CertificateError
 from swarm.model import (
     EncryptionKey,
+    KeeperContact,
     NetworkAttachmentConfig,
     Node,
     NodeDescription,
@@ -106,6 +107,7 @@ class Session:
         describe: returns this node's description for the next registration.
         on_event: called on the event loop for each event, in order; must not block.
         problem: returns why this node cannot run tasks, for the next registration; empty if it can.
+        keeper: returns how managers can reach this node's keeper, for the next registration.
 
     Attributes:
         changes: notified whenever the session's state may have changed.
@@ -119,12 +121,14 @@ class Session:
         describe: Callable[[], NodeDescription],
         on_event: Callable[[SessionEvent], None],
         problem: Callable[[], str] = str,
+        keeper: Callable[[], KeeperContact | None] = lambda: None,
     ) -> None:
         self._core = core
         self._dialer = dialer
         self._describe = describe
         self._on_event = on_event
         self._problem = problem
+        self._keeper = keeper
         self._reported_problem = ""
         self._lease = 0
         self._inputs: asyncio.Queue[Callable[[float], None]] = asyncio.Queue()
@@ -473,6 +477,8 @@ class Session:
             session_id=self.session_id, problem=self._reported_problem, lease=self._lease
         )
         request.description.MergeFromString(codec.dumps(self._description))
+        if contact := self._keeper():
+            codec.fill(request.keeper, contact)
         stub = dispatcher_pb2_grpc.DispatcherStub(connection.channel)
         async for message in stub.Session(request):
             update = wire.session_untrusted(message)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import structlog
 
-from agent.keeper.lease import stopped_tasks
+from agent.keeper.order_files import record_stop_signal, stop_signals
 from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
@@ -21,6 +22,7 @@ from agent.tasks.one_off import OneOff, OneOffProcess
 from agent.tasks.process import ProcessContainer, found_tasks
 from agent.tasks.secrets import remove_others
 from agent.tasks.spec import workload_id
+from agent.tasks.stop_signal import StopSignal
 from agent.tasks.task import ServiceTask, TaskTiming
 from agent.watched import Changes
 from swarm.errors import PermissionDeniedError, PreconditionError, SwarmError
@@ -55,7 +57,6 @@ class TaskRunner:
         self._runs: set[asyncio.Task[None]] = set()
         self._adopted = Changes()
         self._is_leaving = False
-        self._stopped = stopped_tasks(host.settings.run_dir)
         self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
@@ -83,16 +84,15 @@ class TaskRunner:
 
     async def leave(self) -> None:
         """Stop and delete all tasks before this node leaves the cluster."""
-        self.halt()
+        self._is_leaving = True
+        for run in self._runs:
+            run.cancel()
         for task, has_image in await self._existing_tasks():
             await self._service_task(task, has_image=has_image).delete()
         remove_others(self._host.settings.run_dir, ())
 
-    def halt(self) -> dict[str, Observed]:
-        """Stop managing the tasks for good, and return their containers by task ID."""
-        self._is_leaving = True
-        for run in self._runs:
-            run.cancel()
+    def observed(self) -> dict[str, Observed]:
+        """Return the last observed state of the tasks' containers, by task ID."""
         containers = {task_id: known.container.observed for task_id, known in self._tasks.items()}
         return {task_id: observed for task_id, observed in containers.items() if observed}
 
@@ -215,6 +215,8 @@ class TaskRunner:
         return AdoptedContainer(self._host, task)
 
     def _service_task(self, task: Task, *, has_image: bool) -> ServiceTask:
+        run_dir = self._host.settings.run_dir
+        sent_at = stop_signals(run_dir).get(task.id)
         return ServiceTask(
             task,
             session=self._session,
@@ -222,5 +224,5 @@ class TaskRunner:
             container=self._container(task, has_image=has_image),
             timing=self._timing,
             others=self._tasks.values,
-            was_stopped=task.id in self._stopped,
+            stop_signal=StopSignal(sent_at, partial(record_stop_signal, run_dir, task.id)),
         )

@@ -26,6 +26,7 @@ from agent.tasks.container import (
 )
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import listening_versions, versions_by_port
+from agent.tasks.stop_signal import StopSignal
 from agent.watched import Changes, Watched
 from swarm.compat_messages import split_warnings
 from swarm.contract import ENGINE_WARNING
@@ -94,8 +95,8 @@ class TaskTiming:
 class ServiceTask:
     """Runs one service task, and reports its state changes to the managers.
 
-    ``others`` is a function that returns all service tasks on this node. ``was_stopped`` means
-    that the keeper process has sent the task its stop signal, so its exit code says nothing.
+    ``others`` is a function that returns all service tasks on this node. ``stop_signal`` knows
+    whether a keeper or an earlier daemon has begun to stop the task.
 
     Attributes:
         task: the latest version of the task from the managers.
@@ -112,9 +113,9 @@ class ServiceTask:
         container: TaskContainer,
         timing: TaskTiming,
         others: Callable[[], Iterable[ServiceTask]] = tuple,
-        was_stopped: bool = False,
+        stop_signal: StopSignal | None = None,
     ) -> None:
-        self._was_stopped = was_stopped
+        self._stop_signal = stop_signal or StopSignal()
         self.task = task
         self.removed = False
         self._session = session
@@ -146,7 +147,8 @@ class ServiceTask:
 
     @property
     def _should_stop(self) -> bool:
-        return self.removed or self._was_stopped or self.task.desired_state > TaskState.RUNNING
+        is_unwanted = self.removed or self.task.desired_state > TaskState.RUNNING
+        return is_unwanted or self._stop_signal.was_sent
 
     async def run(self) -> None:
         """Run the task to its end, wait until the manager removes it, and delete it."""
@@ -226,7 +228,7 @@ class ServiceTask:
                 await self._delete_container()
             elif observed is not None:
                 if not observed.state.over:
-                    await self.container.stop(self._grace)
+                    await self._stop_signal.stop(self.container, self._grace)
                 await self._disconnect()
         self.is_stray.set(False)
 
@@ -536,7 +538,7 @@ class ServiceTask:
                 ended = asyncio.get_running_loop().create_future()
             if stopping or unhealthy:
                 await self._drain(ended)
-                await self.container.stop(self._grace)
+                await self._stop_signal.stop(self.container, self._grace)
         finally:
             ended.cancel()
         if stopping:
@@ -635,7 +637,7 @@ class ServiceTask:
             is_news = self.task.status.state is not TaskState.RUNNING or is_other
             if is_news and (self._stage() is not Stage.STARTING or self._is_portless):
                 self._report(TaskState.RUNNING)
-        elif self._was_stopped:
+        elif self._stop_signal.was_sent:
             self._report(TaskState.SHUTDOWN)
         elif observed.exit_code == 0:
             self._report(TaskState.COMPLETE)

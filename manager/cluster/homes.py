@@ -121,9 +121,6 @@ def release_slot(
                 " drain that node first, or use --force to leave that data behind"
             )
         tx.update(replace(task, desired_state=TaskState.SHUTDOWN))
-        if node is not None and (lease := node.status.lease):  # the slot must not wait for it
-            lease = replace(lease, staying=tuple(it for it in lease.staying if it != task.id))
-            tx.update(replace(node, status=replace(node.status, lease=lease)))
     set_homes(tx, service, {slot: node_id})
 
 

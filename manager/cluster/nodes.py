@@ -28,6 +28,7 @@ from swarm.model import (
     EngineDescription,
     IssuanceState,
     IssuanceStatus,
+    KeeperContact,
     ManagerStatus,
     Node,
     NodeAvailability,
@@ -111,6 +112,7 @@ def register_node(
     *,
     clones: str = "",
     lease: NodeLease | None = None,
+    keeper: KeeperContact | None = None,
 ) -> None:
     """Mark a node that has opened a session as ready. An unchanged node causes no write.
 
@@ -121,7 +123,9 @@ def register_node(
     presence = Presence.STOPPED if lease else advance(presence_of(node), signal_of(problem))
     state = MEANINGS[presence].shown_as
     message = problem or _ready_message(description, clones)
-    status = NodeStatus(state=state, message=message, addr=address, presence=presence, lease=lease)
+    status = NodeStatus(
+        state=state, message=message, addr=address, presence=presence, lease=lease, keeper=keeper
+    )
     if node.status != status or node.description != description:
         tx.update(replace(node, description=description, status=status))
     assign_ingress_address(tx, node_id)
@@ -145,6 +149,13 @@ def set_presence(tx: Transaction, node_id: str, presence: Presence, message: str
         state = MEANINGS[presence].shown_as
         status = replace(node.status, state=state, message=message, presence=presence)
         tx.update(replace(node, status=status))
+
+
+def set_lease(tx: Transaction, node_id: str, lease: NodeLease | None) -> None:
+    """Change the stop lease of a node, unless the node was removed."""
+    node = tx.nodes.get(node_id)
+    if node is not None:
+        tx.update(replace(node, status=replace(node.status, lease=lease)))
 
 
 def update_node(

@@ -156,15 +156,15 @@ def has_completed_job(task: Task) -> bool:
 
 
 def may_run_command(view: View, task: Task) -> bool:
-    """Return whether a task's command may be running, or may yet start."""
-    return not is_pull_only(task) and (may_be_running(view, task) or is_leased(view, task))
+    """Return whether a task's command may be running, or may yet start.
 
-
-def is_leased(view: View, task: Task) -> bool:
-    """Return whether a task may still run under a stopped daemon, even if its node is down."""
+    On a node that is down, that holds for as long as its keeper can confirm the task's end.
+    """
+    if is_pull_only(task):
+        return False
     node = view.nodes.get(task.node_id)
-    lease = None if node is None else node.status.lease
-    return lease is not None and (task.id in lease.stopping or task.id in lease.staying)
+    has_keeper = node is not None and node.status.lease is not None
+    return may_be_running(view, task) or (has_keeper and is_live(task))
 
 
 def has_run(task: Task) -> bool:

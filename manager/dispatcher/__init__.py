@@ -11,7 +11,8 @@ Start with ``dispatcher``. It builds on these modules:
 - ``assignments``: which tasks to send to a node, and in which order.
 - ``clones``: detects hosts that use the identity of another node.
 - ``admission``: limits how many sessions are opened at once.
-- ``leases``: grants and ends the leases of stopped daemons.
+- ``stop_leases``: how long to wait for a stopped daemon.
+- ``keepers``: stops tasks on nodes that have no daemon.
 
 The first four do no I/O and read no clock.
 """

@@ -44,9 +44,10 @@ from manager.dispatcher.assignments import (
     load_balancers,
 )
 from manager.dispatcher.clones import Clones
-from manager.dispatcher.leases import AskWitness, Leases
+from manager.dispatcher.keepers import AskKeeper, Keepers
 from manager.dispatcher.mass_loss import is_drained, is_mass_loss
 from manager.dispatcher.sessions import SECOND, Sessions, heartbeat_period
+from manager.dispatcher.stop_leases import StopLeases
 from manager.store import Change, Store, Transaction
 from swarm.errors import (
     InvariantError,
@@ -60,6 +61,7 @@ from swarm.model import (
     Cluster,
     Config,
     EncryptionKey,
+    KeeperContact,
     ManagerStatus,
     Meta,
     Node,
@@ -104,9 +106,6 @@ OVERDUE_PERIODS: Final = 1.5
 
 WOKEN_AT_ONCE: Final = 10
 """Number of sessions to wake before yielding to the event loop."""
-
-MAX_STEP: Final = SECOND // 100
-"""Time after which the preparation of a lease yields to the event loop, in nanoseconds."""
 
 HEARTBEAT_FAILURE: Final = "heartbeat failure"
 
@@ -169,7 +168,7 @@ class _Streams:
 class Dispatcher:
     """Handles the nodes' sessions, heartbeats and tasks while this manager is the leader.
 
-    ``movability`` yields a node's task IDs, each with whether another node would take it over.
+    ``ask_keeper`` reaches the keepers of nodes that have no daemon.
     """
 
     def __init__(
@@ -178,11 +177,9 @@ class Dispatcher:
         managers: Callable[[], Mapping[str, ManagerStatus]],
         clock: Clock,
         rng: random.Random,
-        ask_witness: AskWitness | None = None,
-        movability: Callable[[str], Iterable[tuple[str, bool]]] = lambda _: (),
+        ask_keeper: AskKeeper | None = None,
     ) -> None:
-        self._movability = movability
-        self._ask_witness = ask_witness
+        self._ask_keeper = ask_keeper
         self._store = store
         self._managers = managers
         self._now = clock.monotonic
@@ -190,7 +187,8 @@ class Dispatcher:
         self._rng = rng
         self._sessions = Sessions(rng)
         self._clones = Clones()
-        self._leases = Leases(store, self._sessions, clock, rng)
+        self._keepers = Keepers(store, self._sessions, clock, rng)
+        self._leases = StopLeases(store, self._sessions, clock, self._keepers.is_silent)
         self._admission = Admission(clock.monotonic, rng)
         self._streams: dict[str, _Streams] = {}
         self._all_changed = asyncio.Event()
@@ -207,7 +205,8 @@ class Dispatcher:
         """Serve the nodes until cancelled, then close all their streams."""
         self._sessions = Sessions(self._rng)
         self._clones = Clones()
-        self._leases = Leases(self._store, self._sessions, self._clock, self._rng)
+        self._keepers = Keepers(self._store, self._sessions, self._clock, self._rng)
+        self._leases = StopLeases(self._store, self._sessions, self._clock, self._keepers.is_silent)
         self._expired = {}
         self._engine_keys = {}  # another leader may have sent newer ones
         self._unconfirmed_services = unconfirmed_services(self._store.view)
@@ -222,8 +221,8 @@ class Dispatcher:
                 group.create_task(watch(partial(self._follow, changes)))
                 group.create_task(self._wake_all())
                 group.create_task(watch(self._expire))
-                if self._ask_witness is not None:
-                    group.create_task(self._leases.watch_hosts(self._ask_witness))
+                if self._ask_keeper is not None:
+                    group.create_task(self._keepers.run(self._ask_keeper))
         finally:
             self._running = False
             self.ready.clear()
@@ -245,11 +244,13 @@ class Dispatcher:
         address: str,
         problem: str = "",
         lease: int = 0,
+        keeper: KeeperContact | None = None,
     ) -> AsyncGenerator[SessionMessage]:
         """Open or resume a node's session, and yield a message whenever its content changes.
 
         ``problem`` is the reason why the node cannot run tasks, or empty if it can. ``lease`` is
-        the time that a stopping daemon asks for, in nanoseconds.
+        the time that a stopping daemon asks for, in nanoseconds. ``keeper`` says how to reach the
+        node while it has no daemon.
         """
         self._check_running()
         self._store.view.nodes.require(node_id)
@@ -264,7 +265,7 @@ class Dispatcher:
         if not session_id or runs_own_agent(description):
             self._engine_keys.pop(node_id, None)  # this node accepts any set of keys
         streams = await self._open_session(
-            node_id, session_id, description, address, problem, lease
+            node_id, session_id, description, address, problem, lease, keeper
         )
         try:
             sent: SessionMessage | None = None
@@ -303,18 +304,24 @@ class Dispatcher:
         address: str,
         problem: str,
         wanted_lease: int,
+        keeper: KeeperContact | None,
     ) -> _Streams:
         """Wait until this node is admitted, then open its streams and store that it is ready."""
         signal = signal_of(problem, wanted_lease)
-        immovable = await self._immovable_tasks(node_id) if wanted_lease else ()
+        lease = None
 
         def register(tx: Transaction) -> None:
-            self._leases.forget(node_id)
-            lease = None
-            if signal is Signal.STOP:
-                lease = self._leases.grant(tx, node_id, wanted_lease, immovable)
             clones = self._clones.report(node_id)
-            register_node(tx, node_id, description, address, problem, clones=clones, lease=lease)
+            register_node(
+                tx,
+                node_id,
+                description,
+                address,
+                problem,
+                clones=clones,
+                lease=lease,
+                keeper=keeper,
+            )
 
         async with self._admission.slot(int(self.pacer.delay * SECOND)):
             self._check_running()
@@ -322,6 +329,10 @@ class Dispatcher:
             if self._clones.has_moved(node_id, address):
                 session_id = ""  # a host left at the old address must not share the session
             streams = self._open_streams(node_id, session_id, description, signal)
+            self._keepers.forget(node_id)
+            self._leases.forget(node_id)
+            if signal is Signal.STOP:
+                lease = self._leases.grant(node_id, wanted_lease)
             self._clones.opened(node_id, address, streams.session_id, self._overdue_at())
             streams.keys = streams.older_keys = self._engine_keys.get(node_id, ())
             try:
@@ -331,17 +342,6 @@ class Dispatcher:
                 raise
         log.info("session.opened", node=node_id, address=address)
         return streams
-
-    async def _immovable_tasks(self, node_id: str) -> set[str]:
-        task_ids = set()
-        paused_at = self._now()
-        for task_id, can_move in self._movability(node_id):
-            if not can_move:
-                task_ids.add(task_id)
-            if self._now() - paused_at > MAX_STEP:
-                await asyncio.sleep(0)
-                paused_at = self._now()
-        return task_ids
 
     def _check_clone(self, node_id: str, session_id: str, address: str) -> None:
         is_connected = node_id in self._streams
@@ -646,6 +646,7 @@ class Dispatcher:
             presence = presence_of(node)
             self._sessions.expect(node.id, self._now(), presence)
             self._leases.take_over(node)
+            self._keepers.take_over(node)
             if MEANINGS[presence].runs_tasks:
                 self._clones.restore(node.id, node.status.addr, node.status.message, self._now())
 
@@ -665,22 +666,32 @@ class Dispatcher:
             if self._admission.busy or sum(delays) > MAX_DELAY:
                 self.postpone()
                 delays.clear()
-            expired = self._sessions.expire(self._now(), self._is_mass_loss, self._is_drained)
-            for node_id, presence in expired:
-                self._expired[node_id] = presence
-                self._close(node_id, NotFoundError(f"node {node_id}: heartbeat failure"))
-                if not MEANINGS[presence].runs_tasks:
-                    self._clones.forget(node_id)
+            self._expire_sessions()
             self._clones.expire(self._now())
             try:
                 await self._store_expired()
                 await self._leases.review()
+                await self._keepers.review()
                 await self._store_clones()
             except InvariantError:
                 raise
             except SwarmError as error:
                 log.warning("dispatcher.expiry_failed", detail=str(error))
             await asyncio.sleep(max(due - loop.time(), 0))
+
+    def _expire_sessions(self) -> None:
+        wanted_lease = self._keepers.wanted_lease
+        for node_id, presence in self._sessions.expire(
+            self._now(), self._is_mass_loss, self._is_drained, lambda it: wanted_lease(it) > 0
+        ):
+            self._close(node_id, NotFoundError(f"node {node_id}: heartbeat failure"))
+            if presence is Presence.STOPPED:
+                elapsed = MISSED_HEARTBEATS * self._sessions.period
+                self._leases.grant(node_id, wanted_lease(node_id), elapsed)
+            else:
+                self._expired[node_id] = presence
+            if not MEANINGS[presence].runs_tasks:
+                self._clones.forget(node_id)
 
     def _is_drained(self, node_id: str) -> bool:
         return is_drained(self._store.view.nodes.get(node_id))
@@ -706,6 +717,7 @@ class Dispatcher:
             if presence is not None:  # otherwise, it has connected meanwhile
                 message = self._status_message(node_id, presence)
                 set_presence(tx, node_id, presence, message)
+                self._keepers.store_reachability(tx, node_id)
 
         expired = dict(self._expired)
         silent = [node_id for node_id, state in expired.items() if state is not Presence.GONE]
@@ -717,7 +729,8 @@ class Dispatcher:
                 log.warning("node.tasks_given_up", node=node_id)
             elif presence is not Presence.AWAITED:
                 log.warning("node.down", node=node_id)
-            self._expired.pop(node_id, None)
+            if self._expired.pop(node_id, None) is Presence.DOWN:
+                self._leases.forget(node_id)
 
     def _status_message(self, node_id: str, presence: Presence) -> str:
         if presence is Presence.AWAITED:

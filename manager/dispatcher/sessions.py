@@ -79,6 +79,10 @@ class _Entry:
     registrations: deque[int] = field(default_factory=lambda: deque(maxlen=RATE_LIMIT))
     """The start times of the node's recent sessions, for rate limiting."""
 
+    def is_overdue(self, now: int) -> bool:
+        """Return whether a node with a session is at least halfway to being declared down."""
+        return now >= (self.deadline or 0) - MISSED_HEARTBEATS * self.period // 2
+
 
 class Sessions:
     """The leader's record of each node's session and heartbeat deadline.
@@ -159,11 +163,18 @@ class Sessions:
         """
         node_ids = set()
         for node_id, entry in self._entries.items():
-            overdue_at = (entry.deadline or 0) - MISSED_HEARTBEATS * entry.period // 2
-            is_silent = not entry.session_id or now >= overdue_at
+            is_silent = not entry.session_id or entry.is_overdue(now)
             if is_silent and now >= entry.held_until and entry.presence is not Presence.STOPPED:
                 node_ids.add(node_id)
         return node_ids
+
+    def is_absent(self, node_id: str, now: int) -> bool:
+        """Return whether a node's daemon has stopped, has missed a deadline, or is overdue."""
+        entry = self._entries.get(node_id)
+        if entry is None:
+            return False
+        is_overdue = bool(entry.session_id) and entry.is_overdue(now)
+        return is_overdue or not MEANINGS[entry.presence].has_session
 
     def open(self, node_id: str, session_id: str, now: int, signal: Signal = Signal.CONTACT) -> str:
         """Open a session or resume the node's current one, and return its ID."""
@@ -198,11 +209,13 @@ class Sessions:
         now: int,
         is_mass_loss: Callable[[], bool] = bool,
         is_drained: Callable[[str], bool] = lambda _: False,
+        wants_lease: Callable[[str], bool] = lambda _: False,
     ) -> list[tuple[str, Presence]]:
         """Advance the nodes whose deadline has passed, and return them with their new presence.
 
-        If ``is_mass_loss`` returns true, silent nodes are only cut off at first. That protects
-        their tasks, so it does not apply to drained nodes, or to those that stop their own.
+        A silent node that ``wants_lease`` counts as stopped. Otherwise, if ``is_mass_loss`` returns
+        true, it is only cut off at first. Both protect its tasks, so neither applies to a drained
+        node, or to one that has had a lease.
         """
         is_mass_loss = cache(is_mass_loss)
         expired = []
@@ -216,7 +229,9 @@ class Sessions:
                 self._next_release = now + RELEASE_INTERVAL
             is_first_timeout = signal is Signal.TIMEOUT and MEANINGS[entry.presence].runs_tasks
             is_protected = entry.presence is not Presence.STOPPED and not is_drained(node_id)
-            if is_first_timeout and is_protected and is_mass_loss():
+            if is_first_timeout and is_protected and wants_lease(node_id):
+                signal = Signal.STOP
+            elif is_first_timeout and is_protected and is_mass_loss():
                 signal = Signal.DOUBT
             self._enter(entry, advance(entry.presence, signal), now)
             expired.append((node_id, entry.presence))
@@ -257,8 +272,8 @@ class Sessions:
             entry.deadline = (entry.deadline or now) + left * self.period
             return
         entry.is_expected = False
-        wait = {Presence.CUT_OFF: CUT_OFF_HOLD, Presence.DOWN: ORPHAN_AFTER}.get(presence)
-        entry.deadline = None if wait is None else now + wait
+        waits = {Presence.STOPPED: 0, Presence.CUT_OFF: CUT_OFF_HOLD, Presence.DOWN: ORPHAN_AFTER}
+        entry.deadline = now + waits[presence] if presence in waits else None
 
     def _registered(self, node_id: str, session_id: str) -> _Entry:
         entry = self._entries.get(node_id)

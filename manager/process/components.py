@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 from manager.ca.own_certificate import OwnCertificate
 from manager.ca.reconciler import reconcile_root_ca
 from manager.dispatcher.dispatcher import Dispatcher
+from manager.dispatcher.keepers import AskKeeper, ask_keeper
 from manager.images.replicator import Replicator
 from manager.process.autolock import Autolock
 from manager.process.join import report_address
@@ -40,6 +41,7 @@ class Components:
     dialer: type[TlsDialer] = TlsDialer
     sockets: type[ServerSockets] = ServerSockets
     report_address: BackgroundTask = report_address
+    ask_keeper: AskKeeper = ask_keeper
 
     # Files
     log_opener: type[LogOpener] = LogOpener

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -55,7 +55,6 @@ from manager.rpc.leader import LeaderTracker
 from manager.rpc.one_off import OneOffJobs
 from manager.rpc.requests import StoreClient
 from manager.rpc.server import MANAGERS, MEMBERS, PUBLIC, RpcServer, serve
-from manager.scheduler.movability import movability
 from manager.store import Change
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc
 from swarm.contract import BACKUP, CERTIFICATES, IMAGES, RAFT
@@ -278,8 +277,7 @@ class Manager:
             self.managers,
             self.clock,
             self._rng,
-            diagnostics.ask_witness,
-            self._movability,
+            components.ask_keeper,
         )
         forwarder = Forwarder(self._leader, self._dialer, dispatcher.return_pause)
         listener = self._listener(
@@ -464,11 +462,6 @@ class Manager:
                 reachability=reachability,
             )
         return managers
-
-    def _movability(self, node_id: str) -> Iterator[tuple[str, bool]]:
-        managers = self.managers()
-        quorum = self.replication.quorum(len(managers))
-        return movability(self.store.view, node_id, managers, quorum)
 
     async def _issue_certificate(self, csr: bytes) -> bytes:
         """Request a certificate through this manager's own socket, which reaches the leader."""

@@ -7,32 +7,25 @@ import secrets
 from collections.abc import (
     AsyncGenerator,
     Callable,
-    Collection,
     Iterable,
     Iterator,
     Mapping,
-    Sequence,
 )
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Final, NamedTuple
 
 from manager.cluster.nodes import runs_own_agent
 from manager.rpc.access import Caller
 from manager.rpc.requests import MAX_ID, StoreClient, required_field
 from manager.store import View
-from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.errors import InvalidArgumentError
 from swarm.presence import meaning_of
-from swarm.reports.facts import HostAddress, HostsQuestion, Question
 from swarm.reports.stalls import Part
 
 MAX_TIMEOUT: Final = 60.0
 CONNECT_TIMEOUT: Final = 3.0
 """Seconds to wait for an agent to reconnect, for example after a leader change."""
-
-WITNESS_TIMEOUT: Final = 3.0
-"""Seconds to wait for a witness, whose probes take one."""
 
 MAX_UNREAD: Final = 64
 """Maximum number of diagnostic queries queued for one agent."""
@@ -117,20 +110,6 @@ class Diagnostics:
         finally:
             for node_id in node_ids:
                 self._waiting.pop((node_id, message.id), None)
-
-    async def ask_witness(
-        self, node_id: str, hosts: Sequence[HostAddress]
-    ) -> Collection[str] | None:
-        """Have a node probe hosts. Return the IDs of those that answer, or None without a reply."""
-        question = codec.encode(Question(hosts=HostsQuestion(hosts=tuple(hosts))))
-        message = pb.ListenResponse(id=secrets.token_hex(16), question=question)
-        try:
-            with suppress(TimeoutError):
-                answer = await asyncio.wait_for(self._send(node_id, message), WITNESS_TIMEOUT)
-                return None if answer.error else set(answer.facts.answering)
-            return None
-        finally:
-            del self._waiting[node_id, message.id]
 
     def _send(self, node_id: str, message: pb.ListenResponse) -> asyncio.Future[pb.AskResponse]:
         """Queue a query for a node's agent and return a future for the answer.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from ipaddress import ip_address
 from typing import Final
 
 from manager.dispatcher.assignments import Assignments
@@ -18,7 +19,8 @@ from swarm.api.docker.swarmkit import dispatcher_pb2 as pb
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import presence_pb2
 from swarm.errors import InvalidArgumentError, UnimplementedError
-from swarm.model import NodeDescription, Secret, TaskStatus
+from swarm.keeper_protocol import KEY_SIZE
+from swarm.model import KeeperContact, NodeDescription, Secret, TaskStatus
 
 MAX_DESCRIPTION: Final = 256 * 1024
 """Maximum size of a node description, in bytes. A Docker engine sends about 3 KiB."""
@@ -59,6 +61,7 @@ class DispatcherService:
             caller.address,
             _printable(request.problem),
             request.lease,
+            _keeper_untrusted(request.keeper) if request.HasField("keeper") else None,
         )
         async with aclosing(messages):
             async for message in messages:
@@ -127,6 +130,17 @@ def _description_untrusted(message: types_pb2.NodeDescription) -> NodeDescriptio
     if message.HasField("engine"):
         message.engine.engine_version = message.engine.engine_version[:MAX_NAME]
     return codec.decode(NodeDescription, message)
+
+
+def _keeper_untrusted(message: types_pb2.KeeperContact) -> KeeperContact:
+    if len(message.key) != KEY_SIZE:
+        raise InvalidArgumentError(f"the keeper's key must have {KEY_SIZE} bytes")
+    try:
+        # Without a zone, which may be of any length and means nothing on another host.
+        address = ip_address(message.address.partition("%")[0])
+    except ValueError as error:
+        raise InvalidArgumentError("the keeper's address must be an IP address") from error
+    return KeeperContact(address=str(address), key=message.key)
 
 
 def _status_untrusted(message: types_pb2.TaskStatus) -> TaskStatus:

@@ -16,7 +16,7 @@ Start with ``scheduler``, then read ``planner``.
 - ``rebalance``: selects slots to move to less busy nodes.
 - ``runs``: starts and ends the runs of scheduled jobs.
 - ``report``, ``slot_report``: describe a rollout as data, from a plan that is not committed.
-- ``drain``, ``movability``: preview the effects of draining a node, or of losing it.
+- ``drain``: previews the effects of draining a node.
 - ``clock_steps``: corrects stored times after the clock was set back.
 - ``starts``, ``obstacles``, ``volumes``: decide when a task may start.
 - ``violations``: checks the placements of external schedulers against the same rules.

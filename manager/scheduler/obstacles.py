@@ -73,19 +73,15 @@ class Obstacles:
         if slot.kept is None or slot.home or not is_on_down_node(self._view, slot.kept):
             return None
         node = self._view.nodes.require(slot.kept.node_id)
-        advice = "drain the node to replace its tasks now"
         if not meaning_of(node).loses_tasks:
             cause = "the managers lost many nodes at once"
-        elif node.status.lease is not None and slot.kept.id in node.status.lease.staying:
-            cause = "only its daemon is stopped or locked"
-            advice = "start or unlock it, or drain the node if another one can run this replica"
         elif self._are_returning and _was_pending(slot):
             cause = "other nodes are just returning"
         else:
             return None
         text = (
             f"waiting for node {name_of(node) or node.id}, which may still run this replica,"
-            f" because {cause}; {advice}"
+            f" because {cause}; drain the node to replace its tasks now"
         )
         return RolloutWait(WaitCause.NODE, text, node_id=node.id)
 

@@ -408,6 +408,8 @@ class TransactionWriter:
         message = codec.encode(node, skip=("meta", "attachments", *skip))
         if "attachments" not in skip:
             self._encode_attachments(node.attachments, message.attachments)
+        if "status" not in skip and node.status.keeper is not None:
+            codec.fill(message.status.keeper, node.status.keeper)  # No API may show this.
         data: bytes = message.SerializeToString(deterministic=True)
         return data
 

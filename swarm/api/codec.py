@@ -6,6 +6,9 @@ Python keywords. The conversion of each class is therefore derived from the two 
 - scalars, enumerations, nested dataclasses, ``tuple`` for repeated fields and ``dict`` for maps;
 - ``int`` nanoseconds for ``Timestamp`` and ``Duration``;
 - ``bytes`` for messages that are passed on unchanged.
+
+A field whose metadata has the key ``secret`` is decoded but never encoded, so that no API can show
+it by mistake.
 """
 
 from __future__ import annotations
@@ -137,7 +140,8 @@ def _make_table(kind: type[Any]) -> _Table:
         if field is None:
             raise InvariantError(f"{descriptor.full_name} has no field {name}")
         write, read, absent = _convert_field(field, hints[name])
-        table.writers.append((name, absent, write))
+        if "secret" not in attribute.metadata:
+            table.writers.append((name, absent, write))
         table.readers[field.number] = name, read
         missing = dataclasses.MISSING
         if attribute.default is missing and attribute.default_factory is missing:

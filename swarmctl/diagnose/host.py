@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from swarm.contract import GOSSIP_PORT, MANAGER_PORT, VXLAN_PORT
+from swarm.contract import GOSSIP_PORT, KEEPER_NAME, MANAGER_PORT, VXLAN_PORT
 from swarm.errors import DeadlineError, HostError
 from swarm.linux import cgroups
 from swarm.linux.distribution import how_to_install
@@ -181,6 +181,8 @@ def _check_ports() -> Check:
     for protocol, port in PORTS:
         if port == VXLAN_PORT:
             continue  # Our own networks keep using it while the daemon is stopped.
+        if protocol == "UDP" and _keeper_runs():
+            continue  # It takes stop orders on the gossip port.
         kind = socket.SOCK_STREAM if protocol == "TCP" else socket.SOCK_DGRAM
         if _is_taken(kind, port):
             taken.append(f"{protocol} {port}")
@@ -192,6 +194,18 @@ def _check_ports() -> Check:
         "'ss -lptnu' shows which one. If it is a Docker engine in swarm mode, see 'swarm migrate "
         "--help'",
     )
+
+
+def _keeper_runs() -> bool:
+    """Return whether a keeper process runs in this network namespace."""
+    # Unlike ns/net, this file is readable for everyone, and its inode is specific to the namespace.
+    ours = Path("/proc/self/net/dev").stat().st_ino
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            is_keeper = (process / "comm").read_bytes().strip() == KEEPER_NAME.encode()
+            if is_keeper and (process / "net/dev").stat().st_ino == ours:
+                return True
+    return False
 
 
 def _is_taken(kind: socket.SocketKind, port: int) -> bool:

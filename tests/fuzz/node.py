@@ -8,6 +8,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
+from unittest import mock
 
 from support.gossip.peer import NET, Peer, start_peer
 from support.gossip.simulation import decode_frame
@@ -21,6 +22,7 @@ from agent.dns import messages, records
 from agent.dns.names import NameTable
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord
 from agent.gossip.swim import wire
+from agent.keeper.orders import Briefing, StopOrders, StoppableTask, TaskProcesses
 from agent.networks.files import GossipCache
 from agent.networks.network import LocalNetwork
 from agent.nft.table import replace_commands
@@ -29,6 +31,7 @@ from agent.ports import mesh_rules
 from agent.ports.claims import MeshService, MeshTask
 from agent.ports.lifecycle import HostUse, Status, advance
 from agent.ports.mesh import RoutingMesh
+from swarm import keeper_protocol
 from swarm.errors import WireError
 from swarm.model import PortConfig
 
@@ -137,7 +140,23 @@ def query(data: bytes) -> None:
         messages.parse_reply_untrusted(data[:2] + b"\x80" + data[3:], query)
 
 
-TARGETS: Final = (datagram, stream, encrypted_datagram, record, query)
+def stop_order(data: bytes) -> None:
+    """Port 7946, UDP, without a daemon: anybody's datagram, and then one made with the key."""
+    briefing = Briefing(node_id="n1", key=_KEEPER_KEY, host="", tasks={"t1": _STOPPABLE})
+    processes = mock.Mock(spec=TaskProcesses)
+    orders = StopOrders(briefing, {}, processes)
+    assert orders.answer_untrusted(data, 0) is None
+    assert not processes.mock_calls
+    order = data + keeper_protocol._mac(_KEEPER_KEY, b"order", data)
+    if answer := orders.answer_untrusted(order, 0):
+        assert len(answer) < len(order)
+        keeper_protocol.answer_untrusted(_KEEPER_KEY, order, answer)
+
+
+_KEEPER_KEY: Final = bytes(range(keeper_protocol.KEY_SIZE))
+_STOPPABLE: Final = StoppableTask(container_id="c", directory="", stop_signal="", grace=1)
+
+TARGETS: Final = (datagram, stream, encrypted_datagram, record, query, stop_order)
 
 _ENDPOINT: Final = EndpointRecord(
     name="a",
@@ -151,6 +170,7 @@ _PEER: Final = PeerRecord(
 )
 
 EXAMPLES: Final = {
+    "stop_order": [keeper_protocol.encode_order(b"", bytes(16), ["t1", "t2"])[:-32]],
     "datagram": [wire.encode_packet(each) for each in PACKETS],
     "stream": [wire.encode_stream(each) for each in STREAMS],
     "record": [b"\0" + _ENDPOINT.encode(), b"\1" + _PEER.encode()],

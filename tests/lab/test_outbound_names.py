@@ -137,8 +137,8 @@ def check_adoption(cluster, client, connect):
 
 def check_restart(cluster, client, connect):
     lab, (a, b, c) = cluster.lab, (ADDRESSES[f"{each}.example.org"] for each in "abc")
-    eventually(lambda: len(processes.find_module(lab.state, "m1", "agent.dns_standby")), 1)
-    (keeper,) = processes.find_module(lab.state, "m1", "agent.dns_standby")
+    eventually(lambda: len(processes.find_module(lab.state, "m1", "agent.keeper_main")), 1)
+    (keeper,) = processes.find_module(lab.state, "m1", "agent.keeper_main")
     stopped = lab.kill("m1")
     eventually(lambda: any(map(processes.start_time, stopped)), False)
     assert connect(a, b, "b.example.org", "other.example.net") == ["open", "reset", "open", "reset"]

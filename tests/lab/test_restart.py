@@ -45,7 +45,7 @@ def test_names_resolve_between_two_daemons(cluster):
         return [str(each[0]) for reply in replies for each in reply.answer]
 
     def keepers():
-        return processes.find_module(lab.state, "w1", "agent.dns_standby")
+        return processes.find_module(lab.state, "w1", "agent.keeper_main")
 
     eventually(lambda: len(answers()), 3)
     known = answers()

@@ -77,7 +77,7 @@ RULES = {
     ),
     "a new leader needs no more time than a lease": (TO_RECONNECT, t.STOP_LEASE),
     "a host is dead only after several rounds of probes": (
-        3 * (t.WITNESS_PAUSE + ANSWER_TIME),
+        3 * t.KEEPER_INTERVAL + t.KEEPER_TIMEOUT,
         t.MIN_HOST_SILENCE,
     ),
     "peers can restore a host's routes for as long as the leader waits for it": (
@@ -90,12 +90,12 @@ RULES = {
         t.STOP_LEASE,
     ),
     "peers keep a stopped daemon's tasks for the longest lease": (
-        t.MAX_STOP_LEASE + t.LEASE_MARGIN,
+        t.MAX_STOP_LEASE,
         LAN.tombstone_age,
     ),
-    "a replica holds back its replacement for as long as peers use it": (
-        LAN.tombstone_age,
-        t.STOP_LEASE + t.MAX_STAY,
+    "a keeper is asked several times before its node is down": (
+        3 * t.KEEPER_INTERVAL + t.KEEPER_TIMEOUT,
+        t.MISSED_HEARTBEATS * SHORTEST_PERIOD / 2,
     ),
     "the slowest node syncs before gossip forgets a deletion": (
         t.MAX_GOSSIP_SLOWDOWN * LAN.bulk_sync_interval,

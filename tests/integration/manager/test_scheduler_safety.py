@@ -343,7 +343,7 @@ class TestEmptySlots:
 
         await site.client.release([task.task_id])
         store = site.swarm.manager.store
-        stopped_daemon = NodeLease(staying=(task.task_id,))
+        stopped_daemon = NodeLease()
         await store.transact(lambda tx: mark_down(tx, stopped_daemon))
         assert not await site.place(1, require_empty_slots=True)
         await store.transact(mark_down)

@@ -273,6 +273,7 @@ async def test_only_the_member_reports_a_lost_address(tmp_path: Path) -> None:
         plugins=SimpleNamespace(engine=None),
         install=None,
         changes=Changes(),
+        briefer=None,
         address_problem=lambda: reason,
         parts=MemberParts(routes_label=str),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -22,6 +23,7 @@ from agent.ports.allowlist_filter import ClientFilter
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
 from agent.tasks import task as module
 from agent.tasks.container import Observed
+from agent.tasks import stop_signal
 from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
 from agent.tasks.runner import TaskRunner
@@ -195,6 +197,7 @@ class FakeRuntime:
     ends: dict[str, asyncio.Event] = field(default_factory=dict)
     start_error: Exception | None = None
     graces: list[float] = field(default_factory=list)
+    ignores_signals: bool = False
 
     def list(self) -> tuple[Container, ...]:
         return tuple(self.workloads.values())
@@ -231,6 +234,8 @@ class FakeRuntime:
     async def stop(self, reference: str, *, signal: int = 15, grace: float = 10.0) -> int:
         self.events.append("stop")
         self.graces.append(grace)
+        if self.ignores_signals:
+            return await self.wait(reference)
         self.end(reference, 143)
         return 143
 
@@ -734,10 +739,27 @@ async def test_a_task_that_the_keeper_has_signalled_is_shut_down(world, monkeypa
         await world.reached("RUNNING")
     if exit_code is not None:
         world.runtime.end(ID, exit_code)
-    monkeypatch.setattr("agent.tasks.runner.stopped_tasks", lambda _: {"t1"})
+    monkeypatch.setattr("agent.tasks.runner.stop_signals", lambda _: {"t1": time.monotonic() - 60})
     async with world.start():
         await world.reached("SHUTDOWN")
+    assert world.runtime.graces == ([0] if exit_code is None else [])
     assert not {it.state for it in world.session.log} & {TaskState.COMPLETE, TaskState.FAILED}
+
+
+async def test_a_stop_that_was_interrupted_sends_no_second_signal(world, tmp_path, monkeypatch):
+    world.host = replace(world.host, settings=replace(world.host.settings, run_dir=tmp_path))
+    world.runtime.ignores_signals = True
+    async with world.start():
+        world.assign(task())
+        await world.reached("RUNNING")
+        world.assign(task(desired_state=TaskState.SHUTDOWN))
+        await until(lambda: world.runtime.graces)
+    monkeypatch.setattr(stop_signal, "POLL", 0.001)
+    async with world.start():
+        await asyncio.sleep(0.05)  # A second signal would be sent at once.
+        world.runtime.end(ID, 0)
+        await world.reached("SHUTDOWN")
+    assert len(world.runtime.graces) == 1
 
 
 async def test_a_restarted_agent_prepares_unstarted_tasks_again(world: RunnerRig) -> None:

@@ -4,33 +4,73 @@ import asyncio
 from contextlib import aclosing
 from dataclasses import replace
 
+from agent.keeper.orders import Briefing, StopOrders, StoppableTask
 from manager.clock import Clock
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.sessions import SECOND
-from manager.scheduler.movability import movability
 from support.managers.scheduling.queries import deploy, running
 from swarm.contract import RESTART_NOTICE
-from swarm.model import NodeAvailability, NodeState, TaskState
+from swarm.model import KeeperContact, NodeAvailability, NodeState, TaskState
+from swarm.settings.stop_grace import stop_grace_of
+
+KEY = bytes(range(32))
+
+
+class Keeper:
+    """The keeper's real logic, on the containers of a simulated node.
+
+    Attributes:
+        signals: the (service ID, signal) pairs that it has sent.
+        stubborn: the IDs of the services whose tasks ignore their stop signal.
+    """
+
+    def __init__(self, world, node_id, lease):
+        self._world = world
+        self.signals = []
+        self.stubborn = set()
+        tasks = {
+            task_id: StoppableTask(
+                container_id=task_id, directory="", stop_signal="TERM", grace=stop_grace_of(it.task)
+            )
+            for task_id, it in world.agents.containers.items()
+            if it.task.node_id == node_id
+        }
+        briefing = Briefing(node_id=node_id, key=KEY, host="", lease=lease, tasks=tasks)
+        self._orders = StopOrders(briefing, {}, self)
+
+    def answer(self, order):
+        now = self._world.now() / SECOND
+        self._orders.kill_overdue(now)
+        return self._orders.answer_untrusted(order, now)
+
+    def is_running(self, task):
+        return task.container_id in self._world.agents.containers
+
+    def send_signal(self, task, name):
+        if container := self._world.agents.containers.get(task.container_id):
+            self.signals.append((container.task.service_id, name))
+            if name == "KILL" or container.task.service_id not in self.stubborn:
+                self._world.agents.end(container, TaskState.SHUTDOWN)
+
+    def record_stop(self, task_id, now):
+        """No other process reads the record here."""
 
 
 class DispatchedSwarm:
     """Five nodes that send heartbeats, each with one replica of ``web``.
 
     Attributes:
-        unreachable: the nodes whose hosts answer no witness.
+        keepers: those of the nodes that have no daemon, by node ID.
+        unreachable: the nodes whose keepers the leader does not reach.
+        older: the nodes whose keepers take no orders.
     """
 
     def __init__(self, world, networks=()):
         self.world = world
         clock = Clock(wall=world.now, monotonic=world.now)
-        self._dispatcher = Dispatcher(
-            world.store,
-            dict,
-            clock,
-            world.rng,
-            self._ask_witness,
-            lambda node_id: movability(world.store.view, node_id, {}, 0),
-        )
+        self._dispatcher = Dispatcher(world.store, dict, clock, world.rng, self._ask_keeper)
+        self.keepers = {}
+        self.older = set()
         self.unreachable = set()
         self._sessions = {}
         self.lead()
@@ -52,6 +92,7 @@ class DispatchedSwarm:
         self.world.run(0.1)
 
     def connect(self, node_id):
+        self.keepers.pop(node_id, None)
         self._sessions[node_id] = self.world.loop.spawn(self._send_heartbeats(node_id))
         self.world.agents.reconnect(node_id)
 
@@ -64,19 +105,24 @@ class DispatchedSwarm:
         for node_id in node_ids:
             assert self.world.store.view.nodes.require(node_id).status.state is NodeState.DOWN
 
-    def stop_daemon(self, node_id, lease=45):
-        """Announce a stop, as a daemon does before it exits."""
+    def crash_daemon(self, node_id, lease=0):
+        """End a daemon unannounced. A locked daemon that starts afterwards asks for a lease."""
         self._sessions[node_id].cancel()
         self.world.agents.cut_off.add(node_id)
+        self.keepers[node_id] = Keeper(self.world, node_id, lease)
+
+    def stop_daemon(self, node_id, lease=45, patience=None):
+        """Announce a stop, as a daemon does, and wait ``patience`` seconds before exiting."""
+        self.crash_daemon(node_id, lease)
         announcement = self.world.loop.spawn(self._send_heartbeats(node_id, RESTART_NOTICE, lease))
-        self.world.run(0.1 + self.world.latency / 500)
+        self.world.run(patience or 0.1 + self.world.latency / 500)
         announcement.cancel()
 
-    async def _ask_witness(self, witness, hosts):
-        await asyncio.sleep(1)
-        if witness in self.world.agents.cut_off:
-            return None
-        return {host.node_id for host in hosts} - self.unreachable
+    async def _ask_keeper(self, address, order):
+        await asyncio.sleep(0.01)
+        if address in self.keepers and address not in self.unreachable:
+            return self.keepers[address].answer(order)
+        return None
 
     def drain(self, *node_ids):
         for node_id in node_ids:
@@ -89,8 +135,9 @@ class DispatchedSwarm:
 
     async def _send_heartbeats(self, node_id, problem="", lease=0):
         node = self.world.store.view.nodes.require(node_id)
+        keeper = None if node_id in self.older else KeeperContact(address=node_id, key=KEY)
         stream = self._dispatcher.session(
-            node_id, "", node.description, node.status.addr, problem, lease * SECOND
+            node_id, "", node.description, node.status.addr, problem, lease * SECOND, keeper
         )
         async with aclosing(stream):
             session_id = (await anext(stream)).session_id

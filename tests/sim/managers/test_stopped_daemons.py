@@ -1,19 +1,19 @@
-"""A daemon is stopped: the real dispatcher and scheduler in virtual time."""
+"""A daemon is stopped: the real dispatcher, scheduler and keeper logic in virtual time."""
 
 from dataclasses import replace
 
 import pytest
 from support.managers.scheduling.dispatched import DispatchedSwarm
-from support.managers.scheduling.queries import deploy, reasons, running, seconds_until, status
+from support.managers.scheduling.queries import deploy, running, seconds_until, status
 from support.managers.scheduling.services import labelled, scaled
 from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.cluster.networks import create_network
+from manager.cluster.nodes import remove_node
 from manager.cluster.service_status import count_tasks, desired_state_for_clients
 from manager.cluster.tasks import attach_container
-from manager.scheduler.movability import movability
-from swarm import model, timing
-from swarm.contract import AGENT_VERSION_LABEL, STICKY_LABEL
+from swarm import model
+from swarm.contract import STICKY_LABEL
 from swarm.model import NodeAvailability, NodeState, TaskState
 from swarm.presence import Presence, presence_of
 
@@ -78,26 +78,59 @@ def deploy_on_n5(swarm, spec):
     set_others(swarm, NodeAvailability.ACTIVE)
 
 
-def services(swarm, task_ids):
-    return sorted(swarm.world.store.view.tasks.require(it).service_id for it in task_ids)
+def signalled(swarm):
+    return sorted(swarm.keepers["n5"].signals)
 
 
 @pytest.mark.parametrize(("wanted", "granted"), [(1, 45), (45, 45), (120, 120), (9999, 300)])
-def test_tasks_are_replaced_after_the_lease_and_their_grace_period(healthy, wanted, granted):
+def test_tasks_are_stopped_and_replaced_after_the_lease(healthy, wanted, granted):
     healthy.stop_daemon("n5", wanted)
     assert node(healthy).status.lease.duration == granted * 10**9
-    assert granted < seconds_until_down(healthy) < granted + 4
+    assert granted - 1 < seconds_until_down(healthy) < granted + 2
     assert node(healthy).status.message.endswith("its lease has ended")
-    assert 9 < seconds_until(healthy.world, lambda: elsewhere(healthy) == 5) < 13
-    assert node(healthy).status.lease is None
+    assert not signalled(healthy)
+    assert seconds_until(healthy.world, lambda: elsewhere(healthy) == 5) < 6
+    assert signalled(healthy) == [("web", "TERM")]
 
 
-def test_a_long_grace_period_delays_only_its_own_task(healthy):
+@pytest.mark.parametrize(("is_stubborn", "seconds"), [(False, 0), (True, 100)])
+def test_a_replacement_waits_for_as_long_as_its_predecessor_runs(healthy, is_stubborn, seconds):
     deploy_on_n5(healthy, labelled(healthy.world.spec("db"), {"overswarm.grace": "100"}))
     healthy.stop_daemon("n5")
-    healthy.world.run(62)
-    assert (elsewhere(healthy), elsewhere(healthy, "db")) == (5, 0)
-    assert 83 < seconds_until(healthy.world, lambda: elsewhere(healthy, "db")) < 90
+    healthy.keepers["n5"].stubborn = {"db"} if is_stubborn else set()
+    seconds_until_down(healthy)
+    assert seconds < seconds_until(healthy.world, lambda: elsewhere(healthy, "db")) < seconds + 7
+    kill = [("db", "KILL")] if is_stubborn else []
+    assert signalled(healthy) == [*kill, ("db", "TERM"), ("web", "TERM")]
+
+
+@pytest.mark.parametrize(("lease", "down_after"), [(0, 15), (120, 120)])
+def test_after_a_crash_a_replica_is_replaced_without_running_twice(healthy, lease, down_after):
+    old = container_on(healthy, "n5")
+    healthy.crash_daemon("n5", lease)
+    healthy.keepers["n5"].stubborn = {"web"}
+    if lease:
+        healthy.world.run(20)
+        assert presence(healthy) is Presence.STOPPED
+        down_after -= 20
+    assert down_after - 7 < seconds_until_down(healthy) < down_after + 4
+    assert 10 < seconds_until(healthy.world, lambda: elsewhere(healthy) == 5) < 17
+    assert old.state is TaskState.SHUTDOWN
+
+
+def test_a_lease_holds_although_its_request_was_not_stored_in_time(healthy):
+    healthy.world.latency = 4000
+    healthy.world.loop.spawn(healthy.world.store.transact(lambda tx: add_label(tx, "n1")))
+    healthy.stop_daemon("n5", patience=3)
+    healthy.world.run(35)
+    healthy.world.latency = 0
+    assert presence(healthy) is Presence.STOPPED
+
+
+def add_label(tx, node_id):
+    old = tx.nodes.require(node_id)
+    annotations = model.Annotations(labels={"changed": "yes"})
+    tx.update(replace(old, spec=replace(old.spec, annotations=annotations)))
 
 
 @pytest.mark.parametrize("latency", [0, 200])
@@ -119,15 +152,18 @@ def test_nothing_else_ends_it_and_a_daemon_that_returns_keeps_its_tasks(healthy,
     assert node(healthy).status.lease is None
 
 
-def test_a_new_leader_continues_it(healthy):
+def test_a_new_leader_continues_the_lease_and_the_stop(healthy):
     healthy.stop_daemon("n5", 120)
+    healthy.keepers["n5"].stubborn = {"web"}
     healthy.world.run(60)
     healthy.resign()
     healthy.lead()
-    assert 55 < seconds_until_down(healthy) < 60
+    assert 53 < seconds_until_down(healthy) < 58
+    seconds_until(healthy.world, lambda: signalled(healthy))
     healthy.resign()
     healthy.lead()
-    assert 4 < seconds_until(healthy.world, lambda: elsewhere(healthy) == 5) < 9
+    assert 5 < seconds_until(healthy.world, lambda: elsewhere(healthy) == 5) < 10
+    assert signalled(healthy) == [("web", "KILL"), ("web", "TERM")]
 
 
 def test_it_ends_when_the_host_dies_but_not_in_a_short_outage(swarm):
@@ -136,19 +172,31 @@ def test_it_ends_when_the_host_dies_but_not_in_a_short_outage(swarm):
     swarm.unreachable.clear()
     swarm.world.run(5)
     swarm.unreachable.add("n5")
-    assert 14 < seconds_until_down(swarm) < 20
-    assert node(swarm).status.message.endswith("no other node reaches its host")
+    assert 13 < seconds_until_down(swarm) < 19
+    assert node(swarm).status.message.endswith("its host does not answer")
     assert seconds_until(swarm.world, lambda: elsewhere(swarm) == 5) < 3
 
 
-def test_a_drain_ends_it(swarm):
+def test_a_drain_ends_it_and_stops_all_tasks(swarm):
     swarm.world.run(15)
     swarm.drain("n5")
     assert node(swarm).status.message.endswith("the node is drained")
-    assert elsewhere(swarm) == 5
+    assert seconds_until(swarm.world, lambda: elsewhere(swarm) == 5) < 3
+    assert signalled(swarm) == [("agent", "TERM"), ("web", "TERM")]
+    swarm.world.run(3)
+    assert node(swarm).status.lease is None
 
 
-def test_only_tasks_that_would_be_replaced_are_stopped(healthy):
+def test_the_tasks_of_a_removed_node_are_stopped(swarm, monkeypatch):
+    swarm.world.run(5)
+    # The world's checker knows a fixed set of nodes.
+    monkeypatch.setattr(swarm.world.checker, "check", lambda _: None)
+    swarm.world.call(lambda tx: remove_node(tx, "n5", {}, force=False))
+    swarm.world.run(3)
+    assert signalled(swarm) == [("agent", "TERM"), ("web", "TERM")]
+
+
+def test_only_tasks_with_a_prepared_replacement_are_stopped(healthy):
     spec = healthy.world.spec
     for node_id in ("n1", "n2", "n3", "n4"):
         healthy.world.set_label(node_id, "no")
@@ -156,56 +204,50 @@ def test_only_tasks_that_would_be_replaced_are_stopped(healthy):
     deploy_on_n5(healthy, spec("once", condition="none"))
     deploy_on_n5(healthy, labelled(spec("sticky", volume="data"), {STICKY_LABEL: "true"}))
     deploy(healthy.world, spec("crowded", replicas=5, gpus=1))
+    deploy_on_n5(healthy, spec("paused"))
+    deploy(healthy.world, spec("paused", behaviour="rejected"))
     healthy.stop_daemon("n5")
-    lease = node(healthy).status.lease
-    assert services(healthy, lease.stopping) == ["web"]
-    assert services(healthy, lease.staying) == ["crowded", "once", "pinned", "sticky"]
-    healthy.world.run(60)
+    healthy.world.run(200)
+    assert signalled(healthy) == [("web", "TERM")]
     healthy.world.release("sticky", 1, "n1")
+    healthy.world.remove("once")
     assert seconds_until(healthy.world, lambda: elsewhere(healthy, "sticky")) < 10
+    assert signalled(healthy) == [("once", "TERM"), ("sticky", "TERM"), ("web", "TERM")]
 
 
-@pytest.mark.parametrize(
-    ("managers", "can_move"),
-    [("n4", False), ("n1", True), ("n1 n4", False), ("n1 n2 n4", True), ("n1 n4 n5", False)],
-)
-def test_no_task_moves_without_a_quorum(swarm, managers, can_move):
-    status = model.ManagerStatus(reachability=model.Reachability.REACHABLE)
-    statuses = dict.fromkeys(managers.split(), status)
-    verdicts = dict(movability(swarm.world.store.view, "n4", statuses, len(statuses) // 2 + 1))
-    assert any(verdicts.values()) is can_move
+def test_daemons_that_stop_together_keep_their_tasks_until_one_returns(healthy):
+    for node_id in ("n1", "n2", "n3", "n4", "n5"):
+        healthy.stop_daemon(node_id)
+    healthy.world.run(2000)
+    assert not any(keeper.signals for keeper in healthy.keepers.values())
+    healthy.connect("n1")
+    assert seconds_until(healthy.world, lambda: signalled(healthy)) < 40
 
 
-@pytest.mark.parametrize("end", ["host dies", "drain", "limit"])
-def test_a_replica_that_stays_is_not_doubled_when_a_node_becomes_available(healthy, end):
-    set_others(healthy, NodeAvailability.PAUSE)
+def test_a_host_that_is_reachable_again_stops_its_replaced_tasks(swarm):
+    swarm.unreachable.add("n5")
+    seconds_until(swarm.world, lambda: elsewhere(swarm) == 5)
+    swarm.unreachable.clear()
+    assert seconds_until(swarm.world, lambda: signalled(swarm)) < 7
+
+
+@pytest.mark.parametrize("lease", [0, 45])
+def test_an_older_node_gets_its_lease_but_no_orders(healthy, lease):
+    healthy.older.add("n5")
+    healthy.stop_daemon("n5", lease)
+    assert 45 < seconds_until(healthy.world, lambda: elsewhere(healthy) == 5) < 50
+    assert not signalled(healthy)
+
+
+def test_a_lease_that_an_older_leader_has_stored_does_not_outlive_its_node(healthy):
+    healthy.older.add("n5")
     healthy.stop_daemon("n5")
-    set_others(healthy, NodeAvailability.ACTIVE)
-    healthy.world.run(100)
-    assert elsewhere(healthy) == 4
-    assert "because only its daemon is stopped or locked; start" in reasons(healthy.world)[0]
-    if end == "host dies":
-        healthy.unreachable.add("n5")
-    elif end == "drain":
-        healthy.drain("n5")
-    else:
-        healthy.world.run(timing.MAX_STAY - 60)
-        assert elsewhere(healthy) == 4
-    assert seconds_until(healthy.world, lambda: elsewhere(healthy) == 5) < 22
-
-
-@pytest.mark.parametrize("old", ["n1", "n5"])
-def test_nothing_is_stopped_if_the_node_or_a_manager_is_older(healthy, old):
-    def downgrade(it):
-        engine = model.EngineDescription(labels={AGENT_VERSION_LABEL: "0.6.0"})
-        role = model.NodeRole.MANAGER if old == "n1" else it.role
-        return replace(it, role=role, description=replace(it.description, engine=engine))
-
-    healthy.world.edit_node(old, downgrade)
-    healthy.world.run(1)
-    healthy.stop_daemon("n5", 0 if old == "n5" else 45)
-    assert not node(healthy).status.lease.stopping
-    assert 45 < seconds_until(healthy.world, lambda: elsewhere(healthy) == 5) < 52
+    healthy.resign()
+    lease = model.NodeLease(stopping={"gone": 10}, staying=(container_on(healthy, "n5").task.id,))
+    down = model.NodeStatus(state=NodeState.DOWN, lease=lease)
+    healthy.world.edit_node("n5", lambda it: replace(it, status=down))
+    healthy.lead()
+    assert seconds_until(healthy.world, lambda: elsewhere(healthy) == 5) < 3
 
 
 def container_on(swarm, node_id):

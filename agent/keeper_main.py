@@ -1,10 +1,10 @@
-"""The keeper process's entry point, which answers DNS queries while no daemon runs.
+"""The keeper process's entry point, which stands in for the daemon while none runs.
 
-Usage: ``dns_standby RUN_DIR DAEMON_PID PARKED CONTROL``.
+Usage: ``python -m agent.keeper_main RUN_DIR DAEMON_PID PARKED CONTROL``.
 
-After an upgrade or downgrade, a keeper of another release runs this: keep the command stable.
-The names are those that the daemon has saved. The modules that load them take most of a second to
-import, so a thread does that while the other sockets are already served.
+After an upgrade or downgrade, a shell of another release runs this: keep the command stable.
+DNS answers come from the names that the daemon has saved. The modules that load them take most of a
+second to import, so a thread does that while the other sockets are already served.
 """
 
 from __future__ import annotations
@@ -25,13 +25,22 @@ from swarm.process.footprint import prepare
 if __name__ == "__main__":
     prepare()  # This shortens the imports below, for which queries wait after a crash.
 
-from agent.keeper import guard, lease, legacy, protocol
-from agent.keeper.protocol import API, DNS, GUARD, LEASE, READY, Held
+import structlog
+
+from agent.keeper import guard, legacy, protocol
+from agent.keeper.activation import SocketActivation
+from agent.keeper.order_listener import OrderListener
+from agent.keeper.protocol import API, DNS, GUARD, ORDERS, READY, Held
 from agent.keeper.standby import Standby
 from agent.supervision import first_of
+from swarm.contract import KEEPER_NAME
+from swarm.process.log import configure
+from swarm.process.stderr import write_in_background
 
 if TYPE_CHECKING:
     from agent.dns.server import Server
+
+log = structlog.get_logger(component="keeper")
 
 
 async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: socket.socket) -> None:
@@ -41,8 +50,10 @@ async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: soc
     async def load() -> None:
         nonlocal create_server
         if any(held.kind == DNS for held in entries):
-            with contextlib.suppress(Exception):  # the next daemon still needs the sockets
+            try:
                 create_server = await _load_servers(run_dir, group)
+            except Exception:  # The next daemon still needs the sockets.
+                log.exception("keeper.duty.failed", kind=DNS)
         loaded.set()
         for held in entries:
             if held.kind == READY:
@@ -62,6 +73,11 @@ async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: soc
     async def serve_api(held: Held) -> None:
         await first_of(standby.serve_api(held, daemon), legacy.offer(held))
 
+    async def take_orders(_: Held) -> None:
+        listener = OrderListener(run_dir, before_signal=SocketActivation(daemon).turn_off)
+        while True:
+            await standby.without_successor(listener.listen)
+
     async with asyncio.TaskGroup() as group:
         group.create_task(load())
         standby = Standby(run_dir)
@@ -73,7 +89,7 @@ async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: soc
                 DNS: serve_dns,
                 API: serve_api,
                 GUARD: guard.restore_table,
-                LEASE: lease.enforce,
+                ORDERS: take_orders,
             },
         )
 
@@ -109,7 +125,20 @@ async def _load_servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[He
     return create_server
 
 
+def main(arguments: list[str]) -> None:
+    with contextlib.suppress(OSError):  # /proc may be read-only.
+        Path("/proc/self/comm").write_text(KEEPER_NAME)
+    write_in_background()
+    configure()
+    run_dir, daemon, parked, control = arguments
+    try:
+        entries = protocol.receive_parked(socket.socket(fileno=int(parked)))
+        listener = socket.socket(fileno=int(control))
+        asyncio.run(stand_by(Path(run_dir), int(daemon), entries, listener))
+    except Exception:
+        log.exception("keeper.failed")
+        sys.exit(1)
+
+
 if __name__ == "__main__":
-    _queue, _control = (socket.socket(fileno=int(number)) for number in sys.argv[3:5])
-    _entries = protocol.receive_parked(_queue)
-    asyncio.run(stand_by(Path(sys.argv[1]), int(sys.argv[2]), _entries, _control))
+    main(sys.argv[1:5])

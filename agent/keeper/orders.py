@@ -1,0 +1,116 @@
+"""Carries out the managers' orders to stop tasks. This module does no I/O.
+
+Times are those of the monotonic clock, which all processes of a host share.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from swarm import keeper_protocol
+from swarm.errors import WireError
+from swarm.keeper_protocol import Answer
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoppableTask:
+    """How to find and stop a task without its container engine.
+
+    Attributes:
+        container_id: empty if the task has not been started.
+        directory: the last known directory of its first process in /proc.
+        grace: the seconds between its stop signal and SIGKILL.
+    """
+
+    container_id: str
+    directory: str
+    stop_signal: str
+    grace: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Briefing:
+    """What the daemon leaves in the run directory for whoever takes stop orders in its place.
+
+    Attributes:
+        key: authenticates orders and answers.
+        host: the address on which gossip listens.
+        lease: the seconds for which the managers should wait for the daemon. It is 0 while the
+            daemon has a session, so a crash gets no lease.
+        tasks: the node's service tasks by ID. Nothing else can be stopped.
+    """
+
+    node_id: str
+    key: bytes = field(repr=False)
+    host: str
+    lease: int = 0
+    tasks: Mapping[str, StoppableTask] = field(default_factory=dict)
+
+
+class TaskProcesses(Protocol):
+    """The host's side of stopping tasks."""
+
+    def is_running(self, task: StoppableTask) -> bool:
+        """Return whether the task's first process exists."""
+
+    def send_signal(self, task: StoppableTask, name: str) -> None:
+        """Send a signal to the task's first process, if it exists."""
+
+    def record_stop(self, task_id: str, now: float) -> None:
+        """Remember for later processes that a task has been sent its stop signal."""
+
+
+class StopOrders:
+    """Gives each task that it is ordered to stop one stop signal and one grace period.
+
+    ``signalled`` has the times at which earlier processes sent stop signals, by task ID.
+    """
+
+    def __init__(
+        self, briefing: Briefing, signalled: Mapping[str, float], processes: TaskProcesses
+    ) -> None:
+        self._briefing = briefing
+        self._processes = processes
+        self._ids = {keeper_protocol.task_digest(task_id): task_id for task_id in briefing.tasks}
+        self._signalled = set(signalled)
+        self._kill_at = {
+            task_id: signalled[task_id] + task.grace
+            for task_id, task in briefing.tasks.items()
+            if task_id in signalled
+        }
+
+    @property
+    def next_kill(self) -> float | None:
+        """The time at which the next grace period ends, or None if none is running."""
+        return min(self._kill_at.values(), default=None)
+
+    def answer_untrusted(self, datagram: bytes, now: float) -> bytes | None:
+        """Carry out an order, and return the answer. Return None for any other datagram."""
+        key = self._briefing.key
+        try:
+            digests = keeper_protocol.order_untrusted(key, datagram)
+        except WireError:
+            return None
+        running = tuple(it in self._ids and self._stop(self._ids[it], now) for it in digests)
+        return keeper_protocol.encode_answer(key, datagram, Answer(self._briefing.lease, running))
+
+    def _stop(self, task_id: str, now: float) -> bool:
+        """Begin to stop a task, unless that has begun. Return whether it is still running."""
+        task = self._briefing.tasks[task_id]
+        if not task.container_id or not self._processes.is_running(task):
+            return False
+        if task_id not in self._signalled:
+            self._signalled.add(task_id)
+            self._kill_at[task_id] = now + task.grace
+            self._processes.record_stop(task_id, now)
+            self._processes.send_signal(task, task.stop_signal)
+        return True
+
+    def kill_overdue(self, now: float) -> None:
+        """Kill the tasks whose grace period has ended."""
+        for task_id, kill_at in tuple(self._kill_at.items()):
+            if kill_at <= now:
+                del self._kill_at[task_id]
+                self._processes.send_signal(self._briefing.tasks[task_id], "KILL")

@@ -1,0 +1,154 @@
+"""Prepares this node to take stop orders without a working daemon.
+
+``docs/internals/gossip.md`` describes the whole exchange, and :mod:`agent.keeper.orders` the
+keeper's side of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from agent.config import Options
+from agent.keeper import order_files
+from agent.keeper.keeper import SocketKeeper
+from agent.keeper.kept_socket import KeptSocket
+from agent.keeper.order_listener import OrderListener
+from agent.keeper.orders import Briefing, StoppableTask
+from agent.keeper.protocol import ORDERS
+from agent.keeper.shell import is_downgraded
+from agent.member.state import MemberInfo
+from agent.session.service import Session
+from agent.supervision import cancel
+from agent.tasks.container import Observed
+from swarm.keeper_protocol import KEY_SIZE
+from swarm.model import KeeperContact, Task, TaskState
+from swarm.settings.stop_grace import stop_grace_of
+from swarm.specs import container_of
+
+
+class KeeperBriefer:
+    """Keeps the keeper's briefing current, and takes stop orders until the daemon works."""
+
+    def __init__(
+        self,
+        settings: Options,
+        keeper: SocketKeeper | None,
+        listener: Callable[[Path], OrderListener] = OrderListener,
+    ) -> None:
+        self._run_dir = settings.run_dir
+        self._stop_lease = round(settings.stop_lease)
+        self._duty = None if keeper is None else KeptSocket(keeper, ORDERS, self._run_dir)
+        self._listener = listener(self._run_dir)
+        self._listening: asyncio.Task[None] | None = None
+        self._briefing: Briefing | None = None
+        self._key = secrets.token_bytes(KEY_SIZE)
+        self._is_stopping = False
+
+    def take_over(self, info: MemberInfo | None, group: asyncio.TaskGroup) -> None:
+        """Take orders in place of the previous daemon's keeper, until :meth:`stop_listening`."""
+        if self._duty is not None:
+            self._duty.take_over()
+        briefing = order_files.load_briefing(self._run_dir)
+        if briefing is None or (info is not None and info.node_id != briefing.node_id):
+            self.forget()
+            return
+        self._key = briefing.key
+        self._save(replace(briefing, lease=self._stop_lease))
+        self._listening = group.create_task(self._listener.listen())
+        group.create_task(self._finish_stops(self._listening))
+
+    async def _finish_stops(self, listening: asyncio.Task[None]) -> None:
+        await asyncio.wait([listening])
+        await self._listener.finish_stops()
+
+    async def stop_listening(self) -> None:
+        """Leave the port to gossip, and further stops to the node's assignments."""
+        await cancel(self._listening)
+
+    def contact(self, info: MemberInfo) -> KeeperContact | None:
+        """Return how the managers can reach the keeper, or None if it will take no orders."""
+        if self._duty is None or is_downgraded():
+            return None
+        return KeeperContact(address=info.addresses.advertise, key=self._key)
+
+    async def follow(
+        self,
+        session: Session,
+        node_id: str,
+        host: str,
+        containers: Callable[[], Mapping[str, Observed]],
+        engine_root: Callable[[], Path],
+    ) -> None:
+        """Rewrite the briefing whenever the node's tasks change, until cancelled.
+
+        Args:
+            session: has the tasks.
+            node_id: this node's ID.
+            host: the address on which gossip listens.
+            containers: returns the last observed containers, by task ID.
+            engine_root: returns the root directory of the container engine.
+        """
+        await session.active()
+        await self.stop_listening()
+        await session.changes.until(lambda: session.has_all_tasks)
+        async for tasks, observed in session.changes.values(
+            lambda: (session.tasks(), containers())
+        ):
+            earlier = self._briefing.tasks if self._briefing else {}
+            stoppable = {}
+            for task in tasks:
+                if task.spec.attachment is None and task.status.state <= TaskState.RUNNING:
+                    known = earlier.get(task.id)
+                    if task.id in observed or known is None or not known.container_id:
+                        known = _describe(task, observed.get(task.id), engine_root())
+                    stoppable[task.id] = known
+            lease = self._stop_lease if self._is_stopping else 0
+            self._save(
+                Briefing(node_id=node_id, key=self._key, host=host, lease=lease, tasks=stoppable)
+            )
+            if earlier.keys() - stoppable.keys():
+                order_files.prune_stop_signals(self._run_dir, {*earlier, *observed})
+
+    def ask_for_lease(self) -> None:
+        """Have the keeper ask for a lease, in case the daemon's own request does not arrive."""
+        self._is_stopping = True
+        if self._briefing is not None:
+            self._save(replace(self._briefing, lease=self._stop_lease))
+
+    def forget(self) -> None:
+        """Delete the briefing and its key, because the node is no longer in that cluster."""
+        self._briefing = None
+        self._key = secrets.token_bytes(KEY_SIZE)
+        (self._run_dir / order_files.BRIEFING).unlink(missing_ok=True)
+        self._set_duty(has_tasks=False)
+
+    def _save(self, briefing: Briefing) -> None:
+        if briefing != self._briefing:
+            self._briefing = briefing
+            order_files.save_briefing(self._run_dir, briefing)
+            self._set_duty(has_tasks=bool(briefing.tasks))
+
+    def _set_duty(self, *, has_tasks: bool) -> None:
+        """Tell the keeper process whether to listen. It gets all its duties as sockets."""
+        if self._duty is None or has_tasks == (self._duty.socket is not None):
+            return
+        with socket.socket(socket.AF_UNIX) as placeholder:
+            self._duty.keep(placeholder if has_tasks else None)
+
+
+def _describe(task: Task, observed: Observed | None, engine_root: Path) -> StoppableTask:
+    container = observed or task.status.container
+    if task.desired_state < TaskState.RUNNING:
+        container = None
+    root = Path("/") if task.spec.container is None else engine_root
+    return StoppableTask(
+        container_id=container.container_id if container else "",
+        directory=str(root / f"proc/{container.pid if container else 0}"),
+        stop_signal=(observed and observed.stop_signal) or container_of(task.spec).stop_signal,
+        grace=stop_grace_of(task),
+    )

@@ -1,0 +1,49 @@
+"""Gives a task one stop signal and one grace period, even if another process began to stop it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from agent.tasks.container import TaskContainer
+
+POLL: Final = 0.5
+"""Seconds between two looks at a container whose stop an earlier process has begun."""
+
+KILL_MARGIN: Final = 2.0
+"""Seconds after such a grace period in which ``OrderListener.finish_stops`` kills the container."""
+
+
+class StopSignal:
+    """The stop signal of one task.
+
+    Args:
+        sent_at: the monotonic time at which a keeper or an earlier daemon has sent it, if one has.
+        record: saves the time at which this daemon sends it, for its successors.
+    """
+
+    def __init__(
+        self, sent_at: float | None = None, record: Callable[[float], None] = lambda _: None
+    ) -> None:
+        self._sent_at = sent_at
+        self._record = record
+
+    @property
+    def was_sent(self) -> bool:
+        """Whether an earlier process has sent it, so that the task's exit code says nothing."""
+        return self._sent_at is not None
+
+    async def stop(self, container: TaskContainer, grace: float) -> None:
+        """Stop a container, or wait for the end of the stop that has begun."""
+        if self._sent_at is None:
+            self._record(time.monotonic())
+            await container.stop(grace)
+            return
+        while (left := self._sent_at + grace + KILL_MARGIN - time.monotonic()) > 0:
+            observed = await container.observe(patient=True)
+            if observed is None or observed.state.over:
+                return
+            await asyncio.sleep(min(left, POLL))
+        await container.stop(0)

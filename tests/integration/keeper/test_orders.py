@@ -1,0 +1,211 @@
+"""Stop orders to the real keeper process, in a network namespace of the test's own."""
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from support.waiting import eventually
+
+from agent.keeper import order_files, protocol, shell
+from agent.keeper.activation import SocketActivation
+from agent.keeper.keeper import SocketKeeper
+from agent.keeper.kept_socket import KeptSocket
+from agent.keeper.orders import Briefing, StoppableTask
+from agent.keeper.protocol import GUARD, ORDERS, PORT, Held
+from manager.dispatcher.keepers import ask_keeper
+from swarm import keeper_protocol
+from swarm.contract import GOSSIP_PORT
+from swarm.linux import libc
+
+pytestmark = [pytest.mark.long, pytest.mark.netns]
+
+KEY = bytes(range(32))
+
+
+@pytest.fixture
+def run_dir(tmp_path, monkeypatch):
+    keepers = []
+
+    def start_keeper(*arguments):
+        keepers.append(shell.start_keeper(*arguments))
+        return keepers[-1]
+
+    monkeypatch.setattr("agent.keeper.keeper.start_keeper", start_keeper)
+    with Path("/proc/thread-self/ns/net").open("rb") as original:
+        libc.unshare(libc.CLONE_NEWNET)
+        try:
+            subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+            yield tmp_path
+        finally:
+            libc.setns(original.fileno(), libc.CLONE_NEWNET)
+    for keeper in keepers:
+        keeper.kill()
+        keeper.wait()
+
+
+@pytest.fixture
+def task():
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        yield process
+
+
+def stop_daemon(run_dir, task, *, stop_signal="USR1", grace=60, container=":"):
+    """Leave a keeper for one task. Every process's list of cgroups contains a colon."""
+    stoppable = StoppableTask(
+        container_id=container, directory=f"/proc/{task.pid}", stop_signal=stop_signal, grace=grace
+    )
+    briefing = Briefing(node_id="n1", key=KEY, host="127.0.0.1", tasks={"t1": stoppable})
+    order_files.save_briefing(run_dir, briefing)
+    keeper = SocketKeeper(run_dir)
+    duty = KeptSocket(keeper, ORDERS, run_dir)
+    with socket.socket(socket.AF_UNIX) as placeholder:
+        duty.keep(placeholder)
+    keeper.leave()
+    duty.socket.close()
+    return keeper._process
+
+
+def ask(*task_ids):
+    """Return whether each task still runs, or None if no keeper answers."""
+    order = keeper_protocol.encode_order(KEY, os.urandom(16), task_ids)
+    reply = asyncio.run(ask_keeper("127.0.0.1", order))
+    return reply and keeper_protocol.answer_untrusted(KEY, order, reply).running
+
+
+def is_free(port):
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        try:
+            sock.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+    return True
+
+
+def await_listening():
+    eventually(Path("/proc/thread-self/net/udp").read_text, lambda it: f":{GOSSIP_PORT:X}" in it)
+
+
+@pytest.mark.parametrize(
+    ("stop_signal", "grace", "ended_by"),
+    [("USR1", 60, signal.SIGUSR1), ("WINCH", 0.1, signal.SIGKILL)],
+)
+def test_a_task_is_stopped_on_an_order(run_dir, task, stop_signal, grace, ended_by):
+    keeper = stop_daemon(run_dir, task, stop_signal=stop_signal, grace=grace)
+    await_listening()
+    eventually(ask, ())
+    assert task.poll() is None
+    process = Path(f"/proc/{keeper.pid}")
+    assert (process / "comm").read_text() == "swarm-keeper\n"
+    assert "swarm-keeper" in (process / "cmdline").read_text().split("\0")
+    eventually(lambda: ask("t1"), (False,))
+    assert task.wait() == -ended_by
+    assert list(order_files.stop_signals(run_dir)) == ["t1"]
+
+
+def test_a_process_that_has_reused_the_pid_is_left_alone(run_dir, task):
+    stop_daemon(run_dir, task, container="c" * 64)
+    await_listening()
+    eventually(lambda: ask("t1"), (False,))
+    assert task.poll() is None
+    assert not order_files.stop_signals(run_dir)
+
+
+def test_the_port_is_left_to_a_starting_daemon_and_taken_back_if_that_fails(run_dir, task):
+    stop_daemon(run_dir, task)
+    await_listening()
+    successor = SocketKeeper(run_dir)
+    successor.take_over()
+    eventually(lambda: is_free(GOSSIP_PORT), True)
+    successor.leave()
+    successor.inherited[ORDERS][ORDERS].close()
+    await_listening()
+    eventually(ask, ())
+
+
+def leave_socket(run_dir, kind, key):
+    (marker := run_dir / "socket.kept").touch()
+    keeper = SocketKeeper(run_dir)
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.bind(("127.0.0.1", 8080))
+        keeper.hold(kind, [Held(kind, key, str(marker), (), [sock])])
+        keeper.leave()
+    return keeper._process
+
+
+def test_a_keeper_that_does_not_answer_loses_its_ports(run_dir, monkeypatch):
+    keeper = leave_socket(run_dir, PORT, "udp 127.0.0.1 8080")
+    keeper.send_signal(signal.SIGSTOP)
+    assert not is_free(8080)
+    monkeypatch.setattr(protocol, "TIMEOUT", 0.1)
+    successor = SocketKeeper(run_dir)
+    successor.take_over()
+    successor.leave()
+    eventually(keeper.poll, -signal.SIGKILL)
+    eventually(lambda: is_free(8080), True)
+
+
+def test_a_failed_duty_is_logged_and_keeps_its_socket(run_dir, capfd):
+    leave_socket(run_dir, GUARD, "")
+    eventually(lambda: capfd.readouterr().err, lambda it: "keeper.duty.failed" in it)
+    assert not is_free(8080)
+
+
+def test_the_keeper_does_not_hold_the_daemons_pipe_open(tmp_path):
+    script = (
+        "import pathlib, sys; from agent.keeper.shell import start_shell;"
+        "start_shell('echo failed >&2', [], pathlib.Path(sys.argv[1]), [])"
+    )
+    daemon = subprocess.run(
+        [sys.executable, "-c", script, tmp_path], capture_output=True, check=True
+    )
+    assert b"failed" not in daemon.stderr
+    eventually((tmp_path / shell.LOG_FILE).read_text, "failed\n")
+
+
+def test_after_a_downgrade_the_shell_runs_the_old_entry_point(tmp_path, monkeypatch):
+    (python := tmp_path / "python").write_text(f'#!/bin/sh\necho "$@" >{tmp_path}/arguments\n')
+    python.chmod(0o755)
+    (entry_point := tmp_path / "main.py").touch()
+    monkeypatch.setattr(sys, "executable", str(python))
+    monkeypatch.setattr(shell, "_ENTRY_POINT", entry_point)
+    with shell.start_keeper(tmp_path, []):
+        entry_point.unlink()
+        assert shell.is_downgraded()
+    assert f"-m agent.dns_standby {tmp_path} " in (tmp_path / "arguments").read_text()
+
+
+def test_the_shell_of_an_earlier_release_finds_the_entry_point(run_dir):
+    parked, queue = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    parked.close()
+    with (
+        queue,
+        protocol.listen(run_dir / protocol.CONTROL_SOCKET, socket.SOCK_SEQPACKET) as control,
+    ):
+        descriptors = queue.fileno(), control.fileno()
+        arguments = map(str, (run_dir, os.getpid(), *descriptors))
+        command = [sys.executable, "-P", "-m", "agent.dns_standby", *arguments]
+        assert subprocess.run(command, pass_fds=descriptors, check=False).returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("daemon", "state", "is_stopped"),
+    [(7, "inactive", True), (7, "failed", True), (7, "activating", False), (8, "inactive", False)],
+)
+def test_only_the_socket_unit_of_a_stopped_daemon_is_stopped(
+    tmp_path, monkeypatch, daemon, state, is_stopped
+):
+    (calls := tmp_path / "calls").touch()
+    (systemctl := tmp_path / "systemctl").write_text(
+        f'#!/bin/sh\necho "$1" >>{calls}; echo {state}\n'
+    )
+    systemctl.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("LISTEN_PID", "7")
+    monkeypatch.setenv("LISTEN_FDNAMES", "swarm.socket")
+    SocketActivation(daemon).turn_off()
+    assert ("stop" in calls.read_text()) is is_stopped
