@@ -40,7 +40,7 @@ HANDOVER_INTERVAL: Final = 30.0
 DATAPLANE_TIMEOUT: Final = 15.0
 """A node's data plane is stalled after this long without progress."""
 
-STOP_TIMEOUT: Final = 10.0
+STOP_TIMEOUT: Final = 25.0
 """Time that the daemon's components have to stop. It then exits without waiting for them."""
 
 MAX_SCHEDULER_PAUSE: Final = 0.5

@@ -16,7 +16,7 @@ from support.harness import seeds
 from support.lab.releases import PROJECT, Release
 
 from agent.networks.absent_peers import AbsentPeer
-from manager.dispatcher.leases import Leases
+from manager.dispatcher import keepers
 from manager.process.watchdog import Watchdog
 
 
@@ -40,8 +40,8 @@ def test_a_leader_whose_scheduler_hangs_is_replaced_by_its_watchdog():
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "rule"),
     [
-        (Leases, "_remainder", lambda *_: None, rules.SERVES_TWICE),
-        (Leases, "_remainder", lambda _, node: node.status.lease, rules.ENDLESS_WAIT),
+        (keepers.Keepers, "_answers", lambda *_: False, rules.SERVES_TWICE),
+        (keepers, "_store_stop", lambda *_: None, rules.ENDLESS_WAIT),
         (AbsentPeer, "hear", lambda peer, now: setattr(peer, "heard_at", now), rules.UNREACHABLE),
     ],
 )
@@ -49,6 +49,15 @@ def test_it_finds_a_bug_in_the_handling_of_stopped_daemons(owner, name, bug, rul
     simulate = partial(scenario.simulate, course=scenario.stopped_daemon)
     with patch.object(owner, name, bug), pytest.raises(AssertionError, match=rule):
         seeds.run(simulate, range(100))
+
+
+@pytest.mark.long
+def test_it_finds_a_stop_that_the_scheduler_has_not_ordered():
+    simulate = partial(scenario.simulate, course=daemon_faults.all_workers_lose_their_daemons)
+    seeds.run(simulate, range(3))
+    bug = patch.object(keepers, "is_active", lambda _: False)
+    with bug, pytest.raises(AssertionError, match=rules.STOPPED_IN_VAIN):
+        seeds.run(simulate, range(1))
 
 
 def run_script(python, script, *arguments, **variables):

@@ -5,7 +5,6 @@ import signal
 
 from agent.config import Options
 from agent.member.state import MANAGERS_FILE, NODE_FILE
-from agent.session.events import SessionPhase
 from support.control_plane import rules
 from support.control_plane.daemon_parts import run_daemon
 from support.control_plane.hosts import Thread, crash
@@ -24,6 +23,7 @@ class Agent:
         started_at: when its process last started, by the world's clock.
         member, names, gossip, keeper: parts of that process, which register themselves here.
         keeper_process: the last keeper that a daemon has left behind.
+        order_port: the socket for stop orders that a daemon or a keeper has last opened.
     """
 
     def __init__(self, world, host):
@@ -41,6 +41,7 @@ class Agent:
         )
         self.gossips_like_docker = self.up = self.is_stopping = False
         self.member = self.names = self.gossip = self.keeper = self.keeper_process = None
+        self.order_port = None
         self.started_at = 0
 
     def join(self):
@@ -100,6 +101,10 @@ class Agent:
         self.member = self.names = None
 
     @property
+    def has_order_port(self):
+        return self.order_port is not None and not self.order_port.thread.is_dead
+
+    @property
     def _running(self):
         return self.member and self.member.running
 
@@ -117,13 +122,3 @@ class Agent:
         network = networks and networks.local.by_id.get(NETWORK)
         rows = network.endpoints.rows.values() if network else ()
         return any(row.silent for row in rows if row.record.endpoint_ip == address)
-
-    def testify(self, hosts):
-        """Return the nodes whose hosts answer this one, or None if the leader cannot ask it."""
-        running = self._running
-        if not running or self.thread.paused or running.session.phase is not SessionPhase.ACTIVE:
-            return None
-        if not self.host.connects_to(self.manager.host):
-            return None
-        names = (each.node_id for each in hosts)
-        return [name for name in names if self.host.exchanges_with(self.world.hosts[name])]

@@ -4,6 +4,7 @@ That release has none, so each argument patches the names that it has since repl
 module before the simulation, in a process of its own.
 """
 
+import importlib
 import sys
 from types import SimpleNamespace
 
@@ -11,7 +12,7 @@ import grpc.aio
 
 from agent import daemon
 from agent.engines import docker, docker_plugin, driver, host, plugin, plugins
-from agent.keeper import lease
+from agent.keeper import protocol
 from agent.linux import privileges
 from agent.member import gossiping, member, restart, running
 from agent.networks import NetworkService
@@ -57,7 +58,7 @@ _AGENT_NAMES = {
     "root_of": ("root_of", host, docker_plugin),
     "serve_driver": ("serve", plugin),
     "await_link": ("await_link", driver),
-    "processes": ("InitProcess", image, outage, lease),
+    "processes": ("InitProcess", image, outage),
     "cni_server": ("CniServer", plugins),
     "cni_service": ("CniService", plugins),
     "listening": ("listening_versions", task),
@@ -95,6 +96,7 @@ class _Docker(docker.Docker):
 class _Manager(manager.Manager):
     def __init__(self, *args, config, components, **options):
         replacements = dict(components)
+        del replacements["ask_keeper"]
         sockets = replacements.pop("sockets")()
         for name, value in replacements.items():
             setattr(manager, _MANAGER_NAMES.get(name, name), value)
@@ -121,8 +123,13 @@ class _RaftThread(thread.RaftThread):
 sys.modules["agent.member.parts"] = SimpleNamespace(MemberParts=_agent_parts)
 sys.modules["agent.engines.parts"] = SimpleNamespace(EngineParts=_agent_parts)
 sys.modules["manager.process.components"] = SimpleNamespace(Components=dict)
+sys.modules["agent.keeper.order_listener"] = SimpleNamespace(OrderListener=None)
+protocol.ORDERS = "orders"
 daemon.DaemonParts = _agent_parts
 daemon._until_signalled = lambda options, *_, run=daemon._until_signalled: run(options)
 docker.Docker = _Docker
 running.NetworkService = lambda find_empty, **options: NetworkService(**options)
 manager.Manager, node.RaftNode, thread.RaftThread = _Manager, _RaftNode, _RaftThread
+
+# Its keeper takes no orders, so a node that is down may always run a second copy.
+importlib.import_module("support.control_plane.rules").Rules.may_run_twice = lambda *_: True

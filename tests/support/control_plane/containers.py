@@ -28,6 +28,7 @@ class Container:
         self.endpoints = {}
         self.status = "created"
         self.pid = self.exit_code = 0
+        self.is_signalled = False
         self.started_at = self.listens_at = self.ended_at = NEVER
         self.lock = asyncio.Lock()
         self.exit_noticed = asyncio.Event()
@@ -49,6 +50,7 @@ class Container:
             self._clock.after(300, lambda: self.end(0))
 
     def send_signal(self, number):
+        self.is_signalled = True
         delay = 1 if number == signal.SIGKILL else self._engine.shutdown_ms
         self._clock.after(delay, lambda: self.end(128 + number))
 
@@ -78,6 +80,12 @@ class Process(InitProcess):
 
     def has_ended(self):
         return not self._container.is_alive
+
+    def send_signal(self, number):
+        """Send a signal as the keeper does."""
+        if number != signal.SIGKILL:
+            asyncio.get_running_loop().host.agent.world.rules.keeper_stops(self._container)
+        self._container.send_signal(number)
 
     async def stop(self, stop_signal, grace):
         now = asyncio.get_running_loop().time

@@ -1,9 +1,10 @@
 """Courses in which daemons stop and start, tasks exit, and kernels and engines misbehave."""
 
+from dataclasses import replace
 from functools import partial
 
 from support.control_plane import rules
-from swarm.model import TaskState
+from swarm.model import NodeAvailability, TaskState
 
 
 def troubled_daemons(world):
@@ -52,6 +53,34 @@ def task_is_replaced_while_daemon_is_away(world):
     _end_faults(world, [host])
 
 
+def all_workers_lose_their_daemons(world):
+    """No node can take a task over until the manager's node does, or a daemon returns."""
+    workers = _excused_workers(world)
+    _set_availability(world, "n1", NodeAvailability.PAUSE)
+    for host in workers:
+        host.engine.shutdown_ms = world.rng.choice((300, 60_000))
+        world.rng.choice((_stop, _kill))(world, host.agent)
+        world.run(world.rng.uniform(0, 3))
+    world.run(rules.LEASE)
+    assert len([task for each in world.agents for task in each.serving() if task.slot]) == len(
+        world.hosts
+    ), rules.STOPPED_IN_VAIN
+    if world.rng.random() < 0.5:
+        workers[0].agent.start()
+        world.run(world.rng.uniform(0, 45))
+    _set_availability(world, "n1", NodeAvailability.ACTIVE)
+    world.run(world.rng.uniform(0, 15))
+    _end_faults(world, workers)
+
+
+def _set_availability(world, node_id, availability):
+    def build(tx):
+        node = tx.nodes.require(node_id)
+        tx.update(replace(node, spec=replace(node.spec, availability=availability)))
+
+    world.transact(build)
+
+
 def task_exits_while_kernel_hangs(world):
     """The exit must be reported, and SIGTERM must end the daemon."""
     host = _busy_worker(world)
@@ -76,6 +105,7 @@ COURSES = {
     task_ends_while_daemon_is_away: 3,
     task_is_replaced_while_daemon_is_away: 3,
     task_exits_while_kernel_hangs: 2,
+    all_workers_lose_their_daemons: 2,
 }
 """These courses need only one manager. The numbers are their weights."""
 
@@ -87,6 +117,7 @@ def _excused_workers(world):
     world.require_within(rules.ENDPOINTS, world.rules.endpoints_settled, rules.UNREACHABLE)
     workers = [host for host in world.hosts.values() if not host.manager]
     world.rules.excused.update(host.name for host in workers)
+    world.rules.reachable.update(world.hosts)
     world.rules.forbid_returns()
     return workers
 

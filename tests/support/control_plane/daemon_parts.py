@@ -22,7 +22,7 @@ from agent.tasks.runner import TaskRunner
 from support.control_plane import containers, engine_client
 from support.control_plane.gossip import GossipService
 from support.control_plane.hosts import Absent, this_host
-from support.control_plane.keeper import Keeper
+from support.control_plane.keeper import Keeper, order_listener
 from support.control_plane.kernel import Dataplane
 from support.control_plane.rpc import Dialer
 from swarm.identity import authority
@@ -158,6 +158,7 @@ _MEMBER_PARTS = MemberParts(
     manager_client=_ManagerClient,
     restore_watcher=_RestoreWatcher,
     gossip=GossipService,
+    order_listener=order_listener,
     dataplane=Dataplane,
     flows=Absent,
     engine=partial(HostEngine, parts=_ENGINE_PARTS),

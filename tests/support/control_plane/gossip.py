@@ -80,6 +80,7 @@ class GossipService(Gossip):
 
     async def run(self):
         config = self._config
+        assert not self._agent.has_order_port, "gossip finds its port in use"
         self._agent.gossip = self
         self.member = self._network.start(
             config.advertise_host,

@@ -1,15 +1,77 @@
-"""The keeper: the product's bookkeeping and its handling of leases, without passing sockets."""
+"""The keeper: the product's bookkeeping and its handling of stop orders, without real sockets."""
 
 import asyncio
 import contextlib
+import errno
+from collections import deque
+from functools import partial
 
-from agent.keeper import lease
 from agent.keeper.keeper import SocketKeeper
-from agent.keeper.protocol import LEASE
+from agent.keeper.order_listener import OrderListener
+from agent.keeper.protocol import ORDERS
+from agent.keeper.standby import Standby
+from agent.watched import Changes
+from support.control_plane.containers import Process
 from support.control_plane.hosts import Thread, crash, this_host
+from swarm import timing
 
-STAND_INS = {LEASE: lease.enforce}
-"""What the keeper does with each kind of entry. It only holds the others."""
+LOAD_SECONDS = 0.3, 4
+"""The range of times that a keeper process needs to start."""
+
+
+class OrderPort:
+    """A host's UDP port 7946, for whichever process has bound it."""
+
+    def __init__(self, _):
+        self.thread = asyncio.get_running_loop()
+        agent = self._agent = self.thread.host.agent
+        if agent.has_order_port or (agent.gossip and agent.gossip.member.up):
+            raise OSError(errno.EADDRINUSE, "the port is in use")
+        agent.order_port = self
+        self._datagrams, self._changes = deque(), Changes()
+
+    def deliver(self, datagram, reply):
+        self._datagrams.append((datagram, reply))
+        self._changes.notify()
+
+    async def receive(self, seconds):
+        await self._changes.until(lambda: self._datagrams, seconds and seconds + 0.001)
+        return self._datagrams.popleft() if self._datagrams else None
+
+    def send(self, datagram, reply):
+        reply(datagram)
+
+    def close(self):
+        if self._agent.order_port is self:
+            self._agent.order_port = None
+
+
+def order_listener(run_dir):
+    return OrderListener(run_dir, port=OrderPort, processes=Process)
+
+
+async def ask_keeper(address, order):
+    """Carry an order from the leader to a keeper, and the answer back."""
+    thread = asyncio.get_running_loop()
+    source, answer = thread.host, thread.create_future()
+    target = source.agent.world.host_at(address)
+
+    def transmit(sender, receiver, arrive):
+        if receiver not in sender.unreachable:
+            sender.clock.after(sender.latency(receiver), arrive)
+
+    def reply(datagram):
+        settle = partial(thread.run, lambda: answer.done() or answer.set_result(datagram))
+        transmit(target, source, settle)
+
+    def arrive():
+        if port := target.agent.order_port:
+            port.thread.run(port.deliver, order, reply)
+
+    transmit(source, target, arrive)
+    with contextlib.suppress(TimeoutError):
+        return await asyncio.wait_for(answer, timing.KEEPER_TIMEOUT)
+    return None
 
 
 class KeeperProcess(contextlib.AbstractContextManager):
@@ -17,10 +79,21 @@ class KeeperProcess(contextlib.AbstractContextManager):
 
     def __init__(self, host, entries):
         self.thread = Thread(host, "keeper")
+        self._standby = Standby(host.agent.options.run_dir)
         self._served = {self.thread.spawn(self._serve(held)): held for held in entries}
 
     async def _serve(self, held):
-        await (STAND_INS[held.kind](held) if held.kind in STAND_INS else asyncio.Future())
+        if held.kind != ORDERS:
+            await asyncio.Future()
+        agent = self.thread.host.agent
+        await asyncio.sleep(agent.world.rng.uniform(*LOAD_SECONDS))
+        while True:
+            await self._standby.without_successor(order_listener(agent.options.run_dir).listen)
+
+    def set_successor(self, successor):
+        self.thread.host.clock.after(
+            0, partial(self.thread.run, self._standby._successor.set, successor)
+        )
 
     def entries(self):
         if self.thread.is_dead:
@@ -33,6 +106,7 @@ class KeeperProcess(contextlib.AbstractContextManager):
 
     def close(self):
         """Go on serving, because the next daemon has ended too."""
+        self.set_successor(None)
 
     def __exit__(self, *_):
         self.close()
@@ -41,6 +115,9 @@ class KeeperProcess(contextlib.AbstractContextManager):
 class _Socket:
     def fileno(self):
         return 0
+
+    def dup(self):
+        return self
 
     def close(self):
         """It has no descriptor."""
@@ -57,6 +134,7 @@ class Keeper(SocketKeeper):
     def take_over(self):
         previous = self._host.agent.keeper_process
         for held in previous.entries() if previous else ():
+            previous.set_successor(self)
             self.inherited[held.kind][held.key] = held
             self._held[held.kind].append(held)
             self._previous.setdefault(previous, set()).add(held.kind)
@@ -75,5 +153,8 @@ class Keeper(SocketKeeper):
 
     def _activate(self):
         if not self._has_left and self._parked:
-            self._host.agent.keeper_process = KeeperProcess(self._host, self._parked)
+            agent = self._host.agent
+            if agent.keeper_process is not None:
+                crash(agent.keeper_process.thread)
+            agent.keeper_process = KeeperProcess(self._host, self._parked)
         self._has_left = True

@@ -17,11 +17,11 @@ from manager.raft import thread as thread_module
 from manager.raft.node import RaftNode
 from manager.raft.thread import RaftThread
 from manager.replication import LogIdentity
-from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.services import manager_services
 from manager.scheduler import Scheduler
 from manager.store import Store
 from support.control_plane.hosts import Absent, Thread, kill
+from support.control_plane.keeper import ask_keeper
 from support.control_plane.rpc import Dialer, Server
 from support.managers.cluster import Replica, SimulatedStorage, WatchedConfig, WatchedCore
 from support.managers.invariants import SimulatedProcess
@@ -196,12 +196,6 @@ class _Sockets(Absent):
         return peer
 
 
-class _Diagnostics(Diagnostics):
-    async def ask_witness(self, node_id, hosts):
-        await asyncio.sleep(1)
-        return _current().world.hosts[node_id].agent.testify(hosts)
-
-
 def _hanging(owner, name, part):
     """Return a subclass in which one step of a part's loop can hang."""
     assert hasattr(owner, name), f"{owner.__name__} has no step {name}"
@@ -220,7 +214,7 @@ _COMPONENTS = Components(
     store=_hanging(Store, "_commit", "allocator"),
     dispatcher=_hanging(Dispatcher, "_store_expired", "dispatcher"),
     scheduler=_hanging(Scheduler, "_follow_clock", "scheduler"),
-    diagnostics=_Diagnostics,
+    ask_keeper=ask_keeper,
     services=_services,
     dialer=_dialer,
     sockets=_Sockets,

@@ -27,7 +27,7 @@ LEASE = 65
 """From a daemon's stop until its tasks run elsewhere: the lease and their grace period, plus 10."""
 EXIT = 30
 """From the exit of a task until the managers know of it, while the kernel hangs."""
-STOP = 20
+STOP = 35
 """From SIGTERM until the daemon has exited, whatever hangs."""
 QUIET = 7
 """How long the endpoints are watched once they are right. No announcement is delayed so long."""
@@ -41,6 +41,8 @@ HEALTHY_DOWN = "a healthy node is down"
 HEALTHY_STOPPED = "a healthy node loses a task"
 ENDLESS_ELECTIONS = "slow disks cause endless elections"
 ENDLESS_WAIT = "a wait for a node does not end"
+STOPPED_IN_VAIN = "a keeper stops a task that has no prepared replacement"
+SIGNALLED_TWICE = "a keeper signals a task that is already stopping"
 SERVES_TWICE = "a replica serves twice"
 UNREACHABLE = "a running task is unreachable, or an ended one is still in use"
 RETURNS = "a withdrawn task returns"
@@ -53,7 +55,7 @@ class Rules:
 
     Attributes:
         excused: the nodes that may go down, because a fault has hit them or too many managers.
-        leased: the nodes whose stop was confirmed, and whose hosts stay reachable.
+        reachable: the nodes whose hosts stay reachable, whatever happens to their daemons.
         returns: describes each withdrawn task that has returned.
         tasks: the last version of every task that has existed, by ID.
     """
@@ -61,11 +63,12 @@ class Rules:
     def __init__(self, world):
         self._world = world
         self.excused = set()
-        self.leased = set()
+        self.reachable = set()
         self.forbids_returns = False
         self.returns = []
         self.tasks = {}
         self._given_up = set()
+        self._prepared = set()
         self._containers = {}
         self._by_address = {}
         self._unwanted_at = {}
@@ -84,6 +87,8 @@ class Rules:
         old, new = change.old, change.new
         if isinstance(new, Task):
             self.tasks[new.id] = new
+            if TaskState.READY <= new.status.state <= TaskState.RUNNING:
+                self._prepared.add(new.id)
             if new.desired_state > TaskState.RUNNING:
                 self._unwanted_at.setdefault(new.id, self._world.clock.now)
         if isinstance(new, Node) and new.status.state is NodeState.DOWN:
@@ -108,10 +113,25 @@ class Rules:
         for agent in self._world.agents:
             for other in agent.serving():
                 is_twin = other.id != task.id and _slot_of(other) == _slot_of(task)
-                is_excused = (self._given_up - self.leased) & {task.node_id, other.node_id}
+                is_excused = any(map(self.may_run_twice, (task.node_id, other.node_id)))
                 self._require(
                     is_excused or not is_twin, f"{SERVES_TWICE}: {other.node_id}, {task.node_id}"
                 )
+
+    def may_run_twice(self, node_id):
+        """Return whether a node has been down while its host may have been out of reach."""
+        return node_id in self._given_up and node_id not in self.reachable
+
+    def keeper_stops(self, container):
+        """Require a prepared replacement. No user here removes or scales a service."""
+        task = self.tasks[container.task.id]
+        has_replacement = any(
+            _slot_of(other) == _slot_of(task) and other.meta.created_at > task.meta.created_at
+            for other in map(self.tasks.get, self._prepared)
+        )
+        self._require(has_replacement, f"{STOPPED_IN_VAIN}: {task.id}")
+        self._require(not container.is_signalled, f"{SIGNALLED_TWICE}: {task.id}")
+        self._world.checker.counts["tasks stopped by keepers"] += 1
 
     def all_ready(self):
         return all(node.status.state is NodeState.READY for node in self._world.view.nodes)

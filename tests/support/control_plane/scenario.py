@@ -104,7 +104,7 @@ def stopped_daemon(world):
     assert presence_of(world.view.nodes.get(host.name)) is Presence.STOPPED, (
         "a stop is not confirmed"
     )
-    world.rules.leased.add(host.name)
+    world.rules.reachable.add(host.name)
     world.run(rng.uniform(0.1, 12))
     if users:
         world.create(rng.choice(users), "early-job", "global job")

@@ -14,7 +14,6 @@ from tempfile import TemporaryDirectory
 
 from grpc.aio import AioRpcError
 
-from agent.keeper import lease
 from agent.member import running
 from agent.tasks import task as task_module
 from manager.cluster.network_keys import with_first_keys
@@ -276,7 +275,6 @@ def simulated_world(seed=0, **options):
                 "NetworkService",
                 partial(running.NetworkService, find_empty=containers.empty_namespaces),
             ),
-            (lease, "InitProcess", containers.Process),
         )
         for owner, name, value in replacements:
             stack.callback(setattr, owner, name, getattr(owner, name))

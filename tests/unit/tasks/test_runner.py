@@ -21,9 +21,9 @@ from agent.engines.plugins import Plugins
 from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
 from agent.ports.allowlist_filter import ClientFilter
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
+from agent.tasks import stop_signal
 from agent.tasks import task as module
 from agent.tasks.container import Observed
-from agent.tasks import stop_signal
 from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
 from agent.tasks.runner import TaskRunner
