@@ -58,7 +58,7 @@ class _Keeper:
         unanswered: the number of rounds since its last answer. Unlike a time, this does not grow
             while the leader itself is stalled.
         wanted_lease: the lease that it asks for, in nanoseconds, or 0.
-        tasks: the IDs of the node's live service tasks, which outlast the node's removal here.
+        tasks: the IDs of the node's live service tasks, and of those that were deleted unconfirmed.
         ended: those of them whose stop it has confirmed.
     """
 
@@ -68,6 +68,10 @@ class _Keeper:
     wanted_lease: int = 0
     tasks: Sequence[str] = ()
     ended: set[str] = field(default_factory=set)
+
+    @property
+    def unconfirmed(self) -> list[str]:
+        return [task_id for task_id in self.tasks if task_id not in self.ended]
 
 
 class Keepers:
@@ -92,10 +96,12 @@ class Keepers:
 
     def is_silent(self, node_id: str) -> bool:
         """Return whether a keeper has left orders unanswered for the heartbeat timeout."""
-        keeper = self._keepers.get(node_id)
+        return node_id in self._keepers and self._is_silent(self._keepers[node_id])
+
+    def _is_silent(self, keeper: _Keeper) -> bool:
         timeout = timing.MISSED_HEARTBEATS * self._sessions.period / SECOND
         limit = max(timeout, timing.MIN_HOST_SILENCE)
-        return keeper is not None and keeper.unanswered * timing.KEEPER_INTERVAL > limit
+        return keeper.unanswered * timing.KEEPER_INTERVAL > limit
 
     def _answers(self, node_id: str) -> bool:
         keeper = self._keepers.get(node_id)
@@ -121,7 +127,10 @@ class Keepers:
                 await asyncio.sleep(timing.KEEPER_INTERVAL)
 
     def _find_keepers(self) -> None:
-        """Track the keepers of absent nodes for as long as these have tasks that may run."""
+        """Track the keepers of absent nodes for as long as these have tasks that may run.
+
+        That includes nodes that have been removed since, unless their keepers are silent.
+        """
         view = self._store.view
         now = self._clock.monotonic()
         known, self._keepers = self._keepers, {}
@@ -131,24 +140,24 @@ class Keepers:
             keeper = known.get(node.id) or _Keeper(node.status.keeper)
             keeper.contact = node.status.keeper
             live = filter(is_live, view.tasks.by_node(node.id))
-            keeper.tasks = [task.id for task in live if task.spec.attachment is None]
+            deleted = [it for it in keeper.unconfirmed if it not in view.tasks]
+            keeper.tasks = [task.id for task in live if task.spec.attachment is None] + deleted
             if keeper.tasks:
                 self._keepers[node.id] = keeper
         for node_id, keeper in known.items():
-            if node_id not in view.nodes and not keeper.ended.issuperset(keeper.tasks):
+            is_silent = self._is_silent(keeper)
+            if node_id not in view.nodes and keeper.unconfirmed and not is_silent:
                 self._keepers[node_id] = keeper
-                if self.is_silent(node_id):
-                    del self._keepers[node_id]
 
     def _tasks_to_stop(self, node_id: str, keeper: _Keeper) -> list[str]:
         view = self._store.view
         node = view.nodes.get(node_id)
         if meaning_of(node).runs_tasks:
             return []  # The daemon may still return, and would drain the tasks' connections first.
-        unconfirmed = [task_id for task_id in keeper.tasks if task_id not in keeper.ended]
         if node is None:
-            return unconfirmed
-        return [task_id for task_id in unconfirmed if not is_active(view.tasks.require(task_id))]
+            return keeper.unconfirmed
+        wanted = {task.id for task in view.tasks.by_node(node_id) if is_active(task)}
+        return [task_id for task_id in keeper.unconfirmed if task_id not in wanted]
 
     async def _send_order(self, ask: AskKeeper, keeper: _Keeper, task_ids: Sequence[str]) -> None:
         contact = keeper.contact

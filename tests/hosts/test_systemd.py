@@ -206,6 +206,22 @@ def test_a_mounted_socket_survives_a_crash_and_an_upgrade(machines):
     assert_working(*machines)
 
 
+def test_a_task_that_the_keeper_stops_does_not_start_the_daemon(machines):
+    manager, worker = machines
+    worker.run("systemctl stop swarm")
+    worker.until("ps -eo comm", "swarm-keeper")
+    manager.run("swarm node update --availability drain w1")
+    states = "swarm service ps web --filter node=w1 --format '{{.CurrentState}}'"
+    manager.until(f"! {states} | grep Running")
+    worker.until("journalctl -u swarm", "task.stop.ordered")
+    assert (
+        worker.attempt("systemctl is-active swarm.socket swarm").stdout.split() == ["inactive"] * 2
+    )
+    worker.run("systemctl start swarm; systemctl is-active swarm.socket")
+    manager.run("swarm node update --availability active w1")
+    assert_working(manager, worker)
+
+
 def test_plain_docker_sees_the_swarm_until_that_is_undone(machines):
     manager, worker = machines
     assert "not a swarm manager" in manager.attempt("docker service ls").stdout

@@ -73,7 +73,8 @@ def test_a_restart_disturbs_nothing_but_a_locked_manager_gives_up_its_tasks(leas
         process = hosts.engines["m1"].process_directory(docker("m1", "ps", "-qf", "name=^web"))
         with no_failed_request(lab, "m2", "8081/"):
             upgrade(lab, "m1")
-            upgrade(lab, "m1")  # the lease passes from one locked daemon to the next
+            lab.kill("m1")  # The orders pass from a locked daemon to its keeper, and on.
+            lab.start("m1")
             eventually(lambda: lab.run("m2", "docker", *TASKS, "web").stdout.count("m2 Run"), 1)
             assert not process.exists()
             eventually(lambda: answers(lab, "m2", "8080/"), bool)
@@ -117,7 +118,7 @@ def test_nothing_is_stopped_beside_the_last_release(tmp_path, old):
             assert states(swarm("m1", *TASKS, "web")) == ["w1 Running"]
             time.sleep(STOP_LEASE)
         lab.start("w1")
-        wanted = ["w1 Running"] if old == "m1" else ["m1 Running", "w1 Shutdown"]
+        wanted = ["m1 Running", "w1 Shutdown"]
         eventually(lambda: states(swarm("m1", *TASKS, "web")), wanted)
         upgrade(lab, "w1")
         lab.await_ready("m1", 2)

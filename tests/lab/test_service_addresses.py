@@ -308,7 +308,7 @@ def test_a_fixed_address_leaves_a_lost_node(hosts):
     )
     assert "reserved for slot 1 of service db" in error
 
-    lab.kill("w1")  # its task goes on running
+    lab.kill("w1")  # Its keeper stops the task, which frees the addresses.
     await_open(lab, "m1", "fd77::1:9002")
     urls = [f"http://{each}:8080/" for each in ("db.1", "10.60.0.11", "[fd60::11]", "[fd60::10]")]
     assert all(cluster.eventually_fetches("m1", "six", url) for url in urls)

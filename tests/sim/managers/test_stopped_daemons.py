@@ -11,7 +11,7 @@ from support.managers.scheduling.simulated_swarm import running_world
 from manager.cluster.networks import create_network
 from manager.cluster.nodes import remove_node
 from manager.cluster.service_status import count_tasks, desired_state_for_clients
-from manager.cluster.tasks import attach_container
+from manager.cluster.tasks import attach_container, delete_task
 from swarm import model
 from swarm.contract import STICKY_LABEL
 from swarm.model import NodeAvailability, NodeState, TaskState
@@ -194,6 +194,14 @@ def test_the_tasks_of_a_removed_node_are_stopped(swarm, monkeypatch):
     swarm.world.call(lambda tx: remove_node(tx, "n5", {}, force=False))
     swarm.world.run(3)
     assert signalled(swarm) == [("agent", "TERM"), ("web", "TERM")]
+
+
+def test_a_task_that_was_deleted_is_stopped(swarm, monkeypatch):
+    monkeypatch.setattr(swarm.world.checker, "check", lambda _: None)  # It forbids the deletion.
+    seconds_until_down(swarm)
+    (task,) = [task for task in running(swarm.world, "agent") if task.node_id == "n5"]
+    swarm.world.call(lambda tx: delete_task(tx, tx.tasks.require(task.id)))
+    assert seconds_until(swarm.world, lambda: ("agent", "TERM") in signalled(swarm)) < 3
 
 
 def test_only_tasks_with_a_prepared_replacement_are_stopped(healthy):

@@ -3,9 +3,12 @@
 import pytest
 
 from agent.keeper.orders import Briefing, StopOrders, StoppableTask
+from manager.rpc.dispatcher import _keeper_untrusted
 from swarm import keeper_protocol
-from swarm.errors import WireError
+from swarm.api import codec
+from swarm.errors import InvalidArgumentError, WireError
 from swarm.keeper_protocol import MAX_ORDER, MAX_TASKS, Answer, encode_order
+from swarm.model import KeeperContact, Node, NodeStatus
 
 KEY = bytes(range(32))
 ORDER = encode_order(KEY, bytes(16), ["t1"])
@@ -88,6 +91,18 @@ def test_an_answer_fits_only_its_own_order():
     for order, reply in ((later, answer), (ORDER, ORDER), (ORDER, b""), (ORDER, too_long)):
         with pytest.raises(WireError):
             keeper_protocol.answer_untrusted(KEY, order, reply)
+
+
+def test_a_node_is_encoded_and_printed_without_its_key():
+    node = Node(id="n1", status=NodeStatus(keeper=KeeperContact(address="192.0.2.1", key=KEY)))
+    assert codec.dumps(node) == codec.dumps(Node(id="n1"))
+    assert repr(KEY) not in repr(node)
+
+
+@pytest.mark.parametrize(("address", "key"), [("192.0.2.1", KEY[1:]), ("example.org", KEY)])
+def test_managers_refuse_a_short_key_and_a_host_name(address, key):
+    with pytest.raises(InvalidArgumentError, match="the keeper's"):
+        _keeper_untrusted(codec.encode(KeeperContact(address=address, key=key)))
 
 
 def test_the_largest_order_fits_the_smallest_packet_and_has_a_shorter_answer():
