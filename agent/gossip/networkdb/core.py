@@ -215,9 +215,12 @@ class NetworkDB:
         )
         state.nodes.attach(node, event.network, attachment)
         if not event.joining:
+            dropped = set() if known is None else set(known.dropped)
             for key, entry in list(state.tables.network(event.network).items()):
                 if entry.owner == node.name and not entry.deleted:
                     state.tables.remove(event.network, key)
+                    dropped.add(entry.time)
+            attachment.dropped = frozenset(dropped)
         elif not was_attached:
             self._apply_deferred(node.name)
         return True
@@ -244,7 +247,8 @@ class NetworkDB:
             return
         if node is None or not node.on_network(event.network):
             state.rejects[GossipReject.NOT_ATTACHED] += 1
-            self._defer(event.owner, data, sender)
+            if node is None or not node.has_dropped(event.network, event.time):
+                self._defer(event.owner, data, sender)
             return
         if key in local.entries:
             me = state.swim.me

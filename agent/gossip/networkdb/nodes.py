@@ -19,12 +19,15 @@ class NodeAttachment:
 
     Attributes:
         encoded: the network event that announced the join or leave.
+        dropped: the Lamport times of the entries that the leave has removed. They have no
+            tombstones that would reject late copies.
     """
 
     time: int
     leaving: bool
     changed: float
     encoded: bytes
+    dropped: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +70,11 @@ class NodeRecord:
     def on_network(self, network: str) -> bool:
         attachment = self.attachments.get(network)
         return attachment is not None and not attachment.leaving
+
+    def has_dropped(self, network: str, time: int) -> bool:
+        """Return whether the node's entry of this Lamport time was removed by its last leave."""
+        attachment = self.attachments.get(network)
+        return attachment is not None and time in attachment.dropped
 
 
 class NodeRecords:

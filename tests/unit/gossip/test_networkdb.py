@@ -194,6 +194,14 @@ def test_node_that_leaves_a_network_takes_its_entries_along(db: Peer) -> None:
     assert db.visible() == {"other": ("n2", b"v")}
 
 
+def test_a_late_copy_of_an_entry_does_not_return_when_its_node_joins_again(db: Peer) -> None:
+    db.send_events(table_event("n1", 5))
+    db.send_events(network_event("n1", 2, joining=False))
+    db.send_events(table_event("n1", 5), table_event("n1", 8, key="early"))
+    db.send_events(network_event("n1", 3))
+    assert db.visible() == {"early": ("n1", b"v")}
+
+
 # -- nodes that fail, leave and return ----------------------------------------------------------
 
 
