@@ -39,7 +39,15 @@ class AdoptedTasks:
         self._session = session
         self._find_empty = find_empty
         self._empty: Collection[str] = ()
+        self._verdicts: dict[str, Exposure] = {}
         self._has_resumed: set[str] = set()
+
+    async def adopt(self) -> None:
+        """Decide about the saved endpoints of tasks, before the kernel's rules are written."""
+        tasks = (own for own in self._networks.attachments() if own.service is not None)
+        self._networks.unconfirmed.update(endpoint.endpoint_id for endpoint in tasks)
+        if self._networks.unconfirmed:
+            await self._check_processes()
 
     async def run(self) -> None:
         """Review the unconfirmed tasks until none is left."""
@@ -66,11 +74,13 @@ class AdoptedTasks:
     def _review(self) -> None:
         for endpoint in self._endpoints():
             network = self._networks.local.by_id[endpoint.network_id]
-            before = network.exposure(endpoint.endpoint_id)
+            before = self._verdicts.get(endpoint.endpoint_id, Exposure.FULL)
             exposure, reason = self._judge(endpoint)
-            if network.expose(endpoint.endpoint_id, exposure):
+            network.expose(endpoint.endpoint_id, exposure)
+            if exposure is not before:
                 name = endpoint.container_name
                 log.info("endpoint.reviewed", container=name, exposure=exposure.name, reason=reason)
+            self._verdicts[endpoint.endpoint_id] = exposure
             if before is Exposure.DRAINING and exposure is Exposure.FULL:
                 self._has_resumed.add(endpoint.endpoint_id)
             if self._is_unwanted(endpoint):

@@ -83,7 +83,7 @@ class EndpointExchange:
         kept = self._kept.pop(entry, None)
         self._held.pop(entry, None)
         if change.kind is not ChangeKind.DELETE:
-            if change.has_returned and change.table == ENDPOINT_TABLE:
+            if change.table == ENDPOINT_TABLE and _is_from_before_absence(network, change):
                 self._hold(network, change, is_restarting=kept is not None and kept.is_restarting)
             else:
                 network.put_entry(change.table, change.key, change.value, change.owner)
@@ -255,3 +255,13 @@ class EndpointExchange:
 
     def _failed_host(self, owner: str) -> str | None:
         return None if self.gossip is None else self.gossip.failed_host(owner)
+
+
+def _is_from_before_absence(network: LocalNetwork | Lan, change: TableChange) -> bool:
+    """Return whether an entry only repeats what its node had said before it went absent.
+
+    Gossip cannot tell that if this agent has restarted in the meantime.
+    """
+    key = change.table, change.key
+    is_repeated = key in network.cache.silent and network.cache.entries[key].value == change.value
+    return change.has_returned or is_repeated

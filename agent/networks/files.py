@@ -147,6 +147,7 @@ class GossipCache:
     Attributes:
         entries: by table and key.
         unconfirmed: the entries that were read from the file and not received again since.
+        silent: the entries of absent nodes, each with whether its node is expected back soon.
     """
 
     def __init__(self, path: Path, schedule: Scheduler = operator.call) -> None:
@@ -156,6 +157,7 @@ class GossipCache:
         self._lines = 0
         self.entries: dict[tuple[str, str], CachedEntry] = {}
         self.unconfirmed: set[tuple[str, str]] = set()
+        self.silent: dict[tuple[str, str], bool] = {}
 
     def load(self) -> None:
         """Load the cache file, skipping corrupt lines."""
@@ -165,22 +167,37 @@ class GossipCache:
             return  # the file is missing or unreadable
         for line in lines:
             with contextlib.suppress(ValueError, TypeError):
-                table, key, value, owner = json.loads(line)
-                if value is None:
-                    self.entries.pop((table, key), None)
-                else:
-                    self.entries[table, key] = CachedEntry(base64.b64decode(value), owner)
+                self._read_line(*json.loads(line))
         self._lines = len(lines)
         self.unconfirmed = set(self.entries)
 
+    def _read_line(self, table: str, key: str, value: str | bool | None, owner: str = "") -> None:
+        if isinstance(value, bool):
+            if (table, key) in self.entries:
+                self.silent[table, key] = value
+            return
+        self.silent.pop((table, key), None)
+        if value is None:
+            self.entries.pop((table, key), None)
+        else:
+            self.entries[table, key] = CachedEntry(base64.b64decode(value), owner)
+
     def put(self, table: str, key: str, entry: CachedEntry) -> None:
         self.unconfirmed.discard((table, key))
-        if self.entries.get((table, key)) != entry:
+        was_silent = self.silent.pop((table, key), None) is not None
+        if was_silent or self.entries.get((table, key)) != entry:
             self.entries[table, key] = entry
             self._append(_line(table, key, entry))
 
+    def mark_silent(self, table: str, key: str, *, restarting: bool) -> None:
+        """Record that an entry's node is absent, until the entry is put again."""
+        if (table, key) in self.entries and self.silent.get((table, key)) is not restarting:
+            self.silent[table, key] = restarting
+            self._append(_silence_line(table, key, restarting=restarting))
+
     def remove(self, table: str, key: str) -> None:
         self.unconfirmed.discard((table, key))
+        self.silent.pop((table, key), None)
         if self.entries.pop((table, key), None) is not None:
             self._append(_line(table, key, None))
 
@@ -198,12 +215,18 @@ class GossipCache:
         self._lines += len(unwritten)
         with contextlib.suppress(OSError, HostError):  # a full disk must not stop the data plane
             if self._lines > max(COMPACT_MIN, COMPACT_FACTOR * len(self.entries)):
-                lines = (_line(*key, entry) for key, entry in self.entries.items())
+                lines = [_line(*key, entry) for key, entry in self.entries.items()]
+                lines += [_silence_line(*key, restarting=soon) for key, soon in self.silent.items()]
                 replace_file(self._path, "".join(lines).encode())
-                self._lines = len(self.entries)
+                self._lines = len(lines)
             else:
                 with self._path.open("a", encoding="ascii") as file:
                     file.write("".join(unwritten))
+
+
+def _silence_line(table: str, key: str, *, restarting: bool) -> str:
+    """Return a line with three fields, which releases before 0.8 skip."""
+    return json.dumps([table, key, restarting]) + "\n"
 
 
 def _line(table: str, key: str, entry: CachedEntry | None) -> str:

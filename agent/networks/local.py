@@ -257,8 +257,8 @@ class LocalNetworks:
         await self.policy.try_apply(network.id)
         await self._dataplane.set_routes(network.id, routes)
 
-    async def restore(self) -> set[str]:
-        """Adopt a previous agent's networks, and return the ids of unrecoverable endpoints."""
+    def load(self) -> None:
+        """Read what a previous agent has saved. Its tasks' endpoints are not announced yet."""
         self.files.prepare()
         attachments = self.files.attachments()
         used = {attachment.network_id for attachment in attachments}
@@ -275,7 +275,8 @@ class LocalNetworks:
             if attachment.network_id in self.by_id:
                 local = self.by_id[attachment.network_id]
                 local.put(attachment)
-                local.announce(attachment)  # The kernel's rules already lead to it.
+                if attachment.service is None:
+                    local.announce(attachment)
             else:
                 log.warning("attachment.unusable", endpoint=attachment.endpoint_id)
                 self.files.delete_attachment(attachment.endpoint_id)
@@ -286,6 +287,9 @@ class LocalNetworks:
             )
         self.service_names.restore()
         self.lans.restore()
+
+    async def restore(self) -> set[str]:
+        """Adopt the loaded networks, and return the ids of unrecoverable endpoints."""
         gone = await self._reconcile()
         self.policy.restored()
         await self.ingress.update()
@@ -317,6 +321,8 @@ class LocalNetworks:
             gone=len(report.gone),
             removed=len(report.removed),
         )
+        for endpoint in filter(None, map(self.attachment, report.gone)):
+            self.by_id[endpoint.network_id].withdraw(endpoint)  # before the balancer writes it
         for network in networks:
             network.remote.changed.clear()
             self.balancer.add_network(network.id, vips[network.id])

@@ -244,7 +244,9 @@ class LocalNetwork:
         self.cache.load()
         for (table, key), entry in self.cache.entries.items():
             self._apply(table, key, entry.value)
-            if table == PEER_TABLE:
+            if (table, key) in self.cache.silent:
+                self.endpoints.mark_silent(key, restarting=self.cache.silent[table, key])
+            elif table == PEER_TABLE:
                 self.remote.mark_stale(key)
             elif table == OWN_CLAIMS:
                 with contextlib.suppress(WireError):
@@ -267,6 +269,7 @@ class LocalNetwork:
         elif table == CLAIM_TABLE:
             self.routes.mark_stale(key)
         elif table == ENDPOINT_TABLE:
+            self.cache.mark_silent(table, key, restarting=restarting)
             self.endpoints.mark_silent(key, restarting=restarting)
 
     def _apply(self, table: str, key: str, value: bytes) -> None:

@@ -131,14 +131,14 @@ class NetworkService:
 
     async def _restore(self) -> None:
         """Take over the endpoints of an earlier agent without interrupting their traffic."""
+        self.networks.local.load()
+        await self._adopted.adopt()
         gone = await self.networks.local.restore()
         self.endpoints_gone(gone)
         running = [saved for saved in self.networks.attachments() if saved.endpoint_id not in gone]
         for attachment in running:
             await self.networks.restore_ports(attachment)
-            if attachment.service is not None:
-                self.networks.unconfirmed.add(attachment.endpoint_id)
-            else:
+            if attachment.service is None:
                 self._allocations.report(
                     attachment.attachment_id, TaskState.RUNNING, attachment.container_id
                 )

@@ -251,3 +251,44 @@ async def test_a_returning_nodes_backends_remain_a_fallback_at_first(
             assert "k" not in rows
         else:
             await until(lambda: not rows["k"].is_fallback)
+
+
+def lose_backend(world, networks):
+    """Let a node announce a backend and then fail. Return its announcement."""
+    backend = remote_task("web.1.t1")
+    networks.local.entry_changed(peer_change("k", "10.0.1.9/24"))
+    networks.local.entry_changed(backend)
+    world.gossip.states["other"] = MemberState.DEAD
+    networks.local.entry_changed(replace(backend, kind=ChangeKind.DELETE))
+    return backend
+
+
+async def test_an_absent_nodes_backend_remains_a_fallback_across_a_restart(world, monkeypatch):
+    monkeypatch.setattr(exchange, "RETURN_HOLD", 0.01)
+    async with world.start() as networks:
+        await networks.attach(request())
+        backend = lose_backend(world, networks)
+        await asyncio.sleep(0)
+    async with world.restarted().start() as networks:
+        rows = networks.local.by_id[network().id].endpoints.rows
+        assert rows["k"].is_fallback
+        networks.local.entry_changed(backend)  # This agent's gossip has never seen it fail.
+        assert rows["k"].is_fallback
+        await until(lambda: not rows["k"].is_fallback)
+        await asyncio.sleep(0)
+    async with world.restarted().start() as networks:
+        assert not networks.local.by_id[network().id].endpoints.rows["k"].is_fallback
+
+
+async def test_a_task_without_a_process_is_no_backend_while_the_kernel_is_adopted(restarted):
+    restarted.empty_namespaces = {NETNS}
+    reconcile = restarted.dataplane.reconcile
+    names = []
+
+    async def look_first(wanted):
+        names.append(restarted.dns.names.lookup([network().id], "tasks.web", "A"))
+        return await reconcile(wanted)
+
+    restarted.dataplane.reconcile = look_first
+    async with gossiping(restarted):
+        assert names == [None]

@@ -170,8 +170,11 @@ async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
         assert left == pytest.approx(LAN.tombstone_age, abs=30)
 
 
-async def test_backends_of_dead_nodes_are_the_last_choice(world: SampleNode) -> None:
+async def test_backends_of_dead_nodes_are_the_last_choice(
+    world: SampleNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Until the entries expire, or the node returns."""
+    monkeypatch.setattr("agent.networks.exchange.RETURN_HOLD", 0)
 
     def record_change(key: str, ip: str, owner: str, kind: str = "create") -> TableChange:
         record = EndpointRecord(
@@ -198,7 +201,7 @@ async def test_backends_of_dead_nodes_are_the_last_choice(world: SampleNode) -> 
         world.gossip.states["other"] = MemberState.ALIVE
         networks.local.exchange.entry_changed(record_change("k2", "10.0.1.10", "third"))
         networks.local.exchange.entry_changed(record_change("k1", "10.0.1.9", "other"))
-        assert slots() == {"10.0.1.9", "10.0.1.10"}
+        await until(lambda: slots() == {"10.0.1.9", "10.0.1.10"})
 
 
 @pytest.mark.parametrize("end", ["host dies", "replaced", "removed", "address reused", "too long"])

@@ -244,7 +244,7 @@ async def test_a_task_stays_portless_after_a_restart(world: SampleNode) -> None:
         await service_endpoint(networks)
         networks.set_portless(CONTAINER, "aaaa")
         networks.set_stage(CONTAINER, Stage.SERVING)
-    world.gossip.entries.clear()
+    world = world.restarted()
     async with world.start() as networks:
         await until(lambda: published(world))
         assert published(world).portless == "aaaa"
