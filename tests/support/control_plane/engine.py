@@ -64,17 +64,18 @@ class Dockerd:
     # The API
 
     async def request(self, method, path, body, query):
-        """Serve a request in the engine's thread. A failure precedes or follows its effect."""
+        """Serve a request in the engine's thread."""
         await self.calls.wait()
-        has_failed = self.calls.fails()
-        if not has_failed or self.rng.random() < 0.5:
-            answer = await self._route(method, path, body, query or {})
-        if has_failed:
-            self.world.journal.info("ENGINE FAILS", method=method, path=path[:24])
-            if self.rng.random() < 0.5:
-                raise EngineError(500, "simulated failure")
-            raise UnavailableError("the container engine is not available: connection reset")
-        return answer
+        if not self.calls.fails():
+            return await self._route(method, path, body, query or {})
+        failure = self.rng.choice(("refusal", "lost request", "lost answer"))
+        self.world.journal.info("ENGINE FAILS", how=failure, method=method, path=path)
+        if failure == "refusal":
+            raise EngineError(500, "simulated failure")
+        if failure == "lost answer":
+            with contextlib.suppress(EngineError):
+                await self._route(method, path, body, query or {})
+        raise UnavailableError("the container engine is not available: connection reset")
 
     async def _route(self, method, path, body, query):
         match method, *path[1:].split("/"):
