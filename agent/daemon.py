@@ -25,6 +25,7 @@ import uvloop
 from agent import config
 from agent.api.containers import Containers
 from agent.api.docker import DockerSocket
+from agent.api.new_networks import create_network
 from agent.api.proxy import ManagerProxy
 from agent.api.redirect import Redirect
 from agent.api.server import ApiServer
@@ -150,6 +151,7 @@ async def serve(
             member.require_manager,
             lambda: member.manager_problem,
             member.is_manager_starting,
+            partial(create_network, member),
         ),
         group=options.socket_group,
     )

@@ -8,6 +8,7 @@ Start reading at ``service``.
 - ``containers``: manages containers and their networks, independently of gRPC.
 - ``streams``: input and output of a container's command.
 - ``proxy``: forwards manager RPCs to the manager process.
+- ``new_networks``: exchanges subnets with the engines when a network is created.
 - ``docker``: the Docker API socket, which ``agent.keeper`` keeps open while no daemon runs.
 - ``redirect``: points the engine's default socket path to the Docker API socket.
 - ``errors``: maps exceptions to gRPC statuses.

@@ -281,6 +281,7 @@ class Answers:
             facts = replace(
                 facts,
                 problems=problems,
+                overlaps=tuple(running.overlaps[:MAX_ITEMS]),
                 # Compatibility with 0.4 and earlier: those clients read only this field.
                 warnings=tuple(map(str, problems)),
                 path_mtu=stats.path_mtu,

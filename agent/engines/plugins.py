@@ -10,13 +10,14 @@ import asyncio
 import contextlib
 import importlib
 import select
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import grpc.aio
 import structlog
 
+from agent.dataplane import Dataplane
 from agent.engines import plugin
 from agent.engines.cni.files import SOCKET
 from agent.engines.cni.server import CniServer
@@ -118,12 +119,18 @@ class Plugins:
         self._docker.set(driver)
         await driver.run()
 
-    async def connect(self, networks: Networks, session: Session) -> None:
+    async def connect(self, networks: Networks, session: Session, dataplane: Dataplane) -> None:
         """Offer a node's networks to the engines until cancelled."""
+
+        def known() -> Iterator[Network]:
+            yield from self._attachable.value or ()
+            yield from (local.network for local in networks.local.in_use())
+            yield from (assigned.network for task in session.tasks() for assigned in task.networks)
+
         self._cni = self._create_cni(self._run_dir, self._attachable, self.subnets)
         self._session = session
         try:
-            with self._gate.open(networks):
+            with self._gate.open(networks), self.subnets.running(dataplane, known):
                 async with asyncio.TaskGroup() as group:
                     group.create_task(session.follow(self._read_networks, self._networks_ended))
                     group.create_task(self._cni.run())

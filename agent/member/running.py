@@ -64,7 +64,9 @@ from agent.watched import Changes
 from swarm.contract import IPSEC_KEYS, VXLAN_PORT
 from swarm.errors import HostError, SwarmError
 from swarm.identity.certs import Credentials, Role
-from swarm.model import NodeDescription, NodeRole, Peer
+from swarm.model import Network, NodeDescription, NodeRole, Peer
+from swarm.reports.overlaps import SubnetOverlap
+from swarm.settings.routes import routes_of
 from swarm.util.backoff import Backoff
 
 FIRST_ENGINE_TIMEOUT: Final = 3.0
@@ -453,7 +455,8 @@ class RunningMember:
         networks.local.exchange.nodes_removed(self.session.removed)
         if self._node is not None:
             service.events.node_changed(self._node)
-        group.create_task(self._plugins.connect(networks, self.session))
+        group.create_task(self._plugins.connect(networks, self.session, dataplane))
+        group.create_task(self._follow_local_subnets())
         images = ImageFetcher(
             self._settings.state_dir,
             self._info.node_id,
@@ -490,9 +493,34 @@ class RunningMember:
             log.warning("host.finding", text=text)
         return not rule
 
+    async def _follow_local_subnets(self) -> None:
+        """Report the subnets of the engines' own networks that the managers could choose.
+
+        Others are left out, because each report opens a new session.
+        """
+        subnets = self._plugins.subnets
+        async for _ in subnets.changes.values(lambda: subnets.contested):
+            self._routes_changed()
+
+    async def report_subnets(self) -> None:
+        """Wait until the managers know the current subnets of the engines' own networks."""
+        await self._plugins.read_subnets()
+        if self._plugins.subnets.contested:
+            self._routes_changed()
+            await self._changes.until(lambda: self._node and routes_of(self._node) == self._routes)
+
+    async def reserve_subnets(self, network: Network) -> None:
+        """Wait until this host's engines avoid the subnets of a new network."""
+        await self._plugins.reserve_subnets(network)
+
+    @property
+    def overlaps(self) -> list[SubnetOverlap]:
+        """The engines' own networks that overlap an overlay network."""
+        return self._plugins.subnets.overlaps()
+
     def _routes_changed(self) -> None:
         with contextlib.suppress(HostError):  # the data plane reports this
-            self._routes = self._parts.routes_label()
+            self._routes = self._parts.routes_label(self._plugins.subnets.contested)
             self.session.update_description()
 
     def _endpoints_gone(self, endpoint_ids: tuple[str, ...]) -> None:

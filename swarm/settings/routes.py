@@ -93,13 +93,16 @@ def node_addresses(nodes: Iterable[Node]) -> Iterator[HostRoute]:
             yield HostRoute(ip_network(node.status.addr))
 
 
+def routes_of(node: Node) -> str:
+    """Return the encoded routes that a node has reported."""
+    engine = node.description.engine if node.description else None
+    return engine.labels.get(ROUTES_LABEL, "") if engine else ""
+
+
 def node_routes(nodes: Iterable[Node]) -> set[HostRoute]:
     """Return the routes that nodes report, and a host route for each node's address."""
     nodes = list(nodes)
-    labels = set()
-    for node in nodes:
-        if node.description and node.description.engine:
-            labels.add(node.description.engine.labels.get(ROUTES_LABEL, ""))
+    labels = set(map(routes_of, nodes))
     return set(node_addresses(nodes)).union(*map(decode_routes, labels))
 
 
