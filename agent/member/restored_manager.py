@@ -100,6 +100,8 @@ class RestoreWatcher:
         self._verified_at = -math.inf
         self._notice: RestoreNotice | None = None
         self._stranger_to = ""  # the address of a manager that does not know this node
+        self._accepting: set[str] = set()
+        """The addresses of the managers that accepted this node's latest connection to them."""
 
     @property
     def _is_abandoned(self) -> bool:
@@ -118,6 +120,8 @@ class RestoreWatcher:
         notice = self._notice
         if notice is None and self._info.manager:
             return ""  # It has probably lost its quorum, and the command would delete its state.
+        if notice is None and self._accepting:
+            return ""  # The managers are still at their addresses.
         if notice is None:
             command = reconnect_command("ADDRESS")
             return f"If the managers have a new address, as after a restore, run '{command}'"
@@ -139,9 +143,14 @@ class RestoreWatcher:
             case SessionOpened():
                 self._lost_at = self._notice = None
                 self._stranger_to = ""
+                self._accepting.clear()
             case SessionLost(peer=peer, reason=reason):
                 if self._lost_at is None:
                     self._lost_at = self._clock()
+                if peer is not None and event.was_accepted:
+                    self._accepting.add(peer.addr)
+                elif peer is not None:
+                    self._accepting.discard(peer.addr)
                 if peer is not None and is_unknown_node(reason, self._info.node_id):
                     self._stranger_to = peer.addr
             case _:

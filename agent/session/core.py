@@ -396,12 +396,14 @@ class SessionCore:
         retry_after: float | None = None,
         *,
         is_cut_off: bool = False,
+        was_accepted: bool = True,
     ) -> None:
         """End the session after a call has failed, and schedule the next attempt.
 
         A busy manager supplies ``retry_after``, in seconds. The next attempt then reuses the
         connection, because a new one would cost the manager more than the session does.
-        ``is_cut_off`` is true if no packet reached the manager.
+        ``is_cut_off`` is true if no packet reached the manager, and ``was_accepted`` if it accepted
+        the TCP connection.
         """
         if self._is_stale(epoch) or self.phase not in _CONNECTED:
             return
@@ -410,7 +412,7 @@ class SessionCore:
         waited = now - self._registering_since if self._deadline else 0.0
         if is_cut_off and waited >= SLOW_ATTEMPT:
             self._backoff = 0.0  # the attempt was slow enough, and put no load on the manager
-        self._pause(reason, now, retry_after)
+        self._pause(reason, now, retry_after, was_accepted=was_accepted)
 
     # -- transitions -------------------------------------------------------------------------
 
@@ -451,7 +453,14 @@ class SessionCore:
             return self._rng.choice(self._candidates)
         return self.managers.choose(self._rng)
 
-    def _pause(self, reason: str, now: float, retry_after: float | None = None) -> None:
+    def _pause(
+        self,
+        reason: str,
+        now: float,
+        retry_after: float | None = None,
+        *,
+        was_accepted: bool = False,
+    ) -> None:
         self._is_told_to_wait = self._keeps_connection = retry_after is not None
         if retry_after is None:
             self._backoff = min(BACKOFF_BASE + 2 * self._backoff, MAX_RECONNECT_PAUSE)
@@ -478,6 +487,7 @@ class SessionCore:
                 reason=reason,
                 retry_within=retry_within,
                 keeps_connection=self._keeps_connection,
+                was_accepted=was_accepted,
             )
         )
 

@@ -106,6 +106,8 @@ class SessionLost:
     retry_within: float
     keeps_connection: bool = False
     """Whether the next attempt reuses the connection, because the manager was only busy."""
+    was_accepted: bool = False
+    """Whether the peer accepted the TCP connection."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

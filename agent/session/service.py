@@ -440,6 +440,7 @@ class Session:
         manager = connection.peer.addr
         retry_after: float | None = None
         is_cut_off = False
+        was_accepted = True
         alternative: Peer | None = None
         try:
             await call(connection)
@@ -452,6 +453,7 @@ class Session:
                 dial_error = self._dialer.last_error(manager)
                 reason = str(dial_error or reason)
                 is_cut_off = dial_error is not None and dial_error.fault in _CUT_OFF
+                was_accepted = dial_error is None or dial_error.was_accepted
         except SilentManagerError as error:
             reason, alternative = str(error), error.alternative
             if alternative is not None:
@@ -462,7 +464,12 @@ class Session:
             return
         self._inputs.put_nowait(
             lambda now: self._core.on_lost(
-                connection.epoch, reason, now, retry_after, is_cut_off=is_cut_off
+                connection.epoch,
+                reason,
+                now,
+                retry_after,
+                is_cut_off=is_cut_off,
+                was_accepted=was_accepted,
             )
         )
         if alternative is not None:

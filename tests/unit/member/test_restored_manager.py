@@ -54,9 +54,9 @@ class Node:
         )
         self.now = waited
 
-    def lose(self, reason="connection refused"):
+    def lose(self, reason="connection refused", **details):
         self.watcher.session_changed(
-            SessionLost(peer=Peer(addr=ADDRESS), reason=reason, retry_within=1)
+            SessionLost(peer=Peer(addr=ADDRESS), reason=reason, retry_within=1, **details)
         )
 
     def connect(self):
@@ -72,6 +72,14 @@ def test_a_worker_without_a_session_follows_the_notice(address):
     assert address in node.watcher.advice
     node.connect()
     assert not node.watcher.advice
+
+
+def test_a_manager_that_accepts_connections_has_not_moved():
+    node = Node()
+    node.lose("no answer to the registration", was_accepted=True)
+    assert not node.watcher.advice
+    node.lose()
+    assert "new address" in node.watcher.advice
 
 
 def test_a_manager_may_have_an_rsa_key():
