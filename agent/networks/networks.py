@@ -15,7 +15,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
 import structlog
@@ -55,6 +55,9 @@ from swarm.timing import DATAPLANE_TIMEOUT
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+LOST_PORT_RETRY: Final = 2.0
+"""Seconds between attempts to publish a port that was in use when the daemon started."""
 
 log = structlog.get_logger(component="networks")
 
@@ -359,6 +362,26 @@ class Networks:
         except SwarmError as error:
             self._lost_ports[attachment.endpoint_id] = f"published ports: {error}"
             log.warning("ports.lost", endpoint=attachment.endpoint_id, reason=str(error))
+
+    async def retry_lost_ports(self) -> None:
+        """Publish the ports that :meth:`restore_ports` could not, once they are free."""
+        while self._lost_ports:
+            await asyncio.sleep(LOST_PORT_RETRY)
+            for endpoint_id in tuple(self._lost_ports):
+                with suppress(SwarmError):  # The first error is still being reported.
+                    await self._retry_ports(endpoint_id)
+                    del self._lost_ports[endpoint_id]
+
+    async def _retry_ports(self, endpoint_id: str) -> None:
+        async with self.locked(endpoint_id) as attachment:
+            if attachment is None:
+                return
+            network = self.local.by_id[attachment.network_id]
+            if not network.is_withdrawn(endpoint_id):
+                await self._publish_ports(attachment, attachment.published)
+                log.info("ports.recovered", endpoint=endpoint_id)
+            if network.is_withdrawn(endpoint_id):  # A withdrawal does not wait for the lock.
+                self._ports.withdraw(endpoint_id)
 
     async def refresh_dns(self, container_id: str) -> None:
         """Start a container's DNS server if its namespace has just appeared."""

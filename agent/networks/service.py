@@ -119,6 +119,7 @@ class NetworkService:
                 self._held.restored()
                 self._clients.restored()
                 group.create_task(self._adopted.run())
+                group.create_task(self.networks.retry_lost_ports())
                 local.restored.set()
                 self.events.check_tasks()
                 group.create_task(local.run())

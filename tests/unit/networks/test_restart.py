@@ -86,6 +86,20 @@ async def test_a_lost_port_is_reported_while_its_container_runs(world: SampleNod
             assert networks.error == ""
 
 
+async def test_a_lost_port_is_published_once_it_is_free(world: SampleNode, monkeypatch) -> None:
+    monkeypatch.setattr("agent.networks.networks.LOST_PORT_RETRY", 0.001)
+    port = free_port()
+    async with world.start() as networks:
+        await networks.attach(request(publish=(f"{port}:80/tcp",)))
+    with socket.create_server(("", port)) as other:
+        async with world.restarted().start() as networks:
+            assert networks.error.startswith("published ports: ")
+            other.close()
+            await until(lambda: not networks.error)
+            with pytest.raises(OSError, match="in use"):
+                socket.create_server(("", port))
+
+
 async def test_saved_entries_are_dropped_if_gossip_does_not_repeat_them(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.attach(request())
