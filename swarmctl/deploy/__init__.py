@@ -15,6 +15,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``placement``: keeps services on those nodes.
 - ``ties``, ``colocation``: keep services together that share memory, paths or Docker's socket.
 - ``existing_volumes``: handles changed settings of volumes.
+- ``seeding``: lets shared volumes get their images' files before a task writes to them.
 - ``restarts``: handles services that may be meant to exit.
 - ``conflicts``, ``name_conflicts``, ``port_conflicts``: check the stack against what exists.
 - ``changes``, ``plan``: compare the stack with the running services.

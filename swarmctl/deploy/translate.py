@@ -45,6 +45,7 @@ from swarmctl.deploy.placement import place, release_empty_slots, start_new_data
 from swarmctl.deploy.ports import published_ports
 from swarmctl.deploy.resources import pids_limit, resources
 from swarmctl.deploy.restarts import adapt_restarts
+from swarmctl.deploy.seeding import warn_of_unseeded
 from swarmctl.deploy.specs import is_job, labels_of, mode_of
 from swarmctl.deploy.ties import find_ties, report_engine_clients
 from swarmctl.deploy.values import choice
@@ -105,6 +106,7 @@ def complete(
     ``with_checks`` has the keys of the services whose image has a health check.
     """
     start_new_data_here(project, stack, cluster)
+    warn_of_unseeded(stack, cluster)
     for service in stack.services.values():
         release_empty_slots(cluster, service)
         adapt_restarts(project, service, cluster)

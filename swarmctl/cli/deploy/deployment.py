@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import click
 
 from swarm.client import Client
@@ -19,11 +21,13 @@ from swarmctl.cli.deploy.submit import (
     remove_services,
 )
 from swarmctl.cli.deploy.validation import validate
+from swarmctl.cli.deploy.volumes import seed_volumes
 from swarmctl.cli.printing.output import print_error, print_warning
 from swarmctl.deploy.files import obsolete_files
 from swarmctl.deploy.image_volumes import deployed_volumes, with_volumes
 from swarmctl.deploy.model import ClusterState
 from swarmctl.deploy.plan import Step, describe, plan
+from swarmctl.deploy.seeding import seeds
 from swarmctl.deploy.specs import mounts_of
 from swarmctl.deploy.translate import complete, translate
 from swarmctl.text import printable
@@ -49,7 +53,7 @@ class Deployment:
         self._translate(deployed_volumes(self._without_image_volumes, self._cluster))
 
     def prepare_images(self, *, build: bool, pull: bool, dry_run: bool) -> None:
-        images = Images(
+        self._images = images = Images(
             api=self._api,
             client=self._client,
             project=self._project,
@@ -81,6 +85,8 @@ class Deployment:
 
     def roll_out(self, steps: list[Step], timeout: float, *, with_registry_auth: bool) -> None:
         create_prerequisites(self._api, self._stack, self._cluster)
+        local_image = partial(self._images.local_image, self._compose)
+        seed_volumes(self._api, seeds(self._stack, self._cluster), local_image)
         submitter = Submitter(
             api=self._api,
             client=self._client,

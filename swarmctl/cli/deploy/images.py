@@ -117,6 +117,17 @@ class Images:
             if not task.placement.platforms:
                 task.placement.platforms.extend(pinned.platforms)
 
+    def local_image(self, compose: Compose, key: str) -> str:
+        """Return the name of a service's image in this node's engine, after a pull if necessary."""
+        name = self._local_name(key)
+        if self._inspect(name) is None and self._pinned[key].is_in_registry:
+            compose.pull(key)
+        return name
+
+    def _local_name(self, key: str) -> str:
+        pinned = self._pinned.get(key)
+        return pinned.reference if pinned and pinned.is_in_registry else self.project.image_of(key)
+
     def _buildable(self) -> list[str]:
         return [key for key, service in self.project.services.items() if "build" in service]
 
@@ -272,7 +283,7 @@ class Images:
         pinned = self._pinned.get(service.key, PinnedImage(name))
         reference = pinned.reference
         can_gain = can_gain_volumes(service, reference, self.cluster)
-        local_name = reference if pinned.is_in_registry else name
+        local_name = self._local_name(service.key)
         image = self._inspect(local_name)
         if image is None and can_gain and not self.dry_run:
             # The engine tells an image's volumes only once it has the image.

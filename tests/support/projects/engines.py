@@ -29,6 +29,8 @@ _FILES = (
     ("mnt/seeded", 0o775, 1000, None),
     ("mnt/owned", 0o755, 1000, None),
     ("mnt/owned/initial", 0o640, 1000, "from the image"),
+    ("mnt/shipped", 0o777, 1000, None),
+    ("mnt/shipped/index", 0o644, 1000, "from the image"),
 )
 _COMMON = ('ENTRYPOINT ["/bin/probe"]', 'CMD ["serve"]', "ENV FROM_IMAGE=yes")
 _TAGS = {"latest": (), "user": ("USER app", "WORKDIR /mnt"), "volume": ("VOLUME /mnt/seeded",)}

@@ -131,6 +131,15 @@ class _Draft:
         else:
             self._wait_for_health(job)
 
+    def seeded_volume(self) -> None:
+        """Let an init job write to a volume in which the server's image has files."""
+        key = self._add("exit", "0")
+        server = self.services[self.servers[-1]]
+        self._depend(server, key, "completed_successfully")
+        self._define("volumes", "site", {})
+        self._mount(self.services[key], "site:/mnt/empty")
+        self._mount(server, "site:/mnt/shipped")
+
     def one_off(self) -> None:
         self._add("exit", "0", **self._pick({}, {"restart": "no"}, {"restart": "on-failure"}))
 
@@ -335,6 +344,7 @@ class _Draft:
 
 _PATTERNS = (
     _Draft.init_job,
+    _Draft.seeded_volume,
     _Draft.one_off,
     _Draft.healthy_dependency,
     _Draft.upstream,

@@ -32,6 +32,15 @@ REGRESSIONS: dict[str, Case] = {
             "volumes": {"data": {}},
         },
     ],
+    "init job and the image's files": [
+        {
+            "services": {
+                "job": _JOB | {"volumes": ["site:/mnt/empty"]},
+                "web": _AFTER_JOB | {"volumes": ["site:/mnt/shipped"]},
+            },
+            "volumes": {"site": {}},
+        }
+    ],
     "changed inline config": [
         {"services": {"web": {"configs": ["conf"]}}, "configs": {"conf": {"content": content}}}
         for content in ("first", "second")

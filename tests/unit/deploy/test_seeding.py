@@ -1,0 +1,78 @@
+"""A shared volume gets its images' files before a task writes to it, or the plan warns."""
+
+from dataclasses import replace
+
+import pytest
+
+from swarmctl.cli.api import Api
+from swarmctl.cli.deploy.volumes import seed_volumes
+from swarmctl.deploy.model import Project
+from swarmctl.deploy.seeding import seeds
+from swarmctl.deploy.translate import complete, translate
+
+ELSEWHERE = {"deploy": {"placement": {"constraints": ["node.hostname==m2"]}}}
+
+
+def user(image, target, **settings):
+    mount = {"type": "volume", "source": "site", "target": target, **settings}
+    return {"image": image, "volumes": [mount]}
+
+
+def after(key):
+    return {"depends_on": {key: {"condition": "service_completed_successfully"}}}
+
+
+def deploy(cluster, **services):
+    """Return the stack of an init job and an application, with further or other services."""
+    services = {
+        "app": user("app", "/www") | after("init"),
+        "init": user("tools", "/data"),
+    } | services
+    volumes = {"site": {"name": "shop_site"}}
+    project = Project({"name": "shop", "services": services, "volumes": volumes}, "/project")
+    stack = translate(project, cluster)
+    complete(project, stack, cluster)
+    assert stack.report.errors == []
+    return stack
+
+
+def seeded(stack, cluster):
+    return [seed.service.key for seed in seeds(stack, cluster)]
+
+
+@pytest.mark.parametrize(
+    ("services", "expected"),
+    [
+        ({}, ["init", "app"]),
+        ({"init": user("app", "/data")}, ["init", "app"]),
+        ({"init": user("app", "/www", volume={"nocopy": True})}, ["app"]),
+        ({"init": user("app", "/www")}, []),
+        ({"init": {"image": "tools"}}, []),
+    ],
+)
+def test_containers_are_created_in_advance_if_their_order_matters(cluster, services, expected):
+    stack = deploy(cluster, **services)
+    assert (seeded(stack, cluster), stack.report.warnings) == (expected, [])
+
+
+def test_a_volume_is_left_alone_once_all_its_users_are_deployed(cluster, deployed):
+    existing = replace(cluster, volumes={"shop_site": {}})
+    assert seeded(deploy(existing), existing) == ["init", "app"], "it may be empty"
+    running = replace(deployed(deploy(cluster)), volumes=existing.volumes)
+    assert seeded(deploy(running), running) == []
+
+
+def test_a_new_volume_on_another_node_gets_a_warning(cluster):
+    between = {"image": "tools"} | after("init")
+    stack = deploy(cluster, between=between, app=user("app", "/www") | after("between") | ELSEWHERE)
+    (warning,) = stack.report.warnings
+    assert warning.startswith("volume shop_site: it may be created on another node")
+    assert "the image of app has at /www" in warning
+    assert seeded(stack, cluster) == []
+    reader = user("tools", "/data", read_only=True) | ELSEWHERE
+    assert deploy(cluster, init=reader).report.warnings == []
+
+
+def test_a_failure_to_create_the_container_gets_a_warning(cluster, tmp_path, capsys):
+    seed_volumes(Api(f"unix://{tmp_path}/none.sock"), seeds(deploy(cluster), cluster), str)
+    assert "Warning: volume shop_site: it cannot be filled in advance" in capsys.readouterr().err
