@@ -1,4 +1,8 @@
-"""File descriptor limits. Low numbers are scarce, because some C libraries use select(2)."""
+"""Raises the limit on open files, and reserves the low descriptors for the daemon's own work.
+
+Sockets that exist in thousands, such as those of containers and published ports, get high numbers.
+When those run out, the daemon can still open files and connections.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ import socket
 from typing import Final
 
 FIRST_HIGH: Final = 1024
-"""The lowest file descriptor that select(2) cannot handle (FD_SETSIZE)."""
+"""The lowest file descriptor that is not reserved."""
 
 MOST_FILES: Final = 1 << 20
 """Upper bound for the open file limit. The systemd unit sets the same value."""
@@ -32,8 +36,7 @@ def allow_many() -> int:
 def lifted(sock: socket.socket) -> socket.socket:
     """Move a socket to a descriptor of 1024 or above, and return the new socket.
 
-    The original is closed. This keeps low descriptors free for libraries that use select(2). If the
-    open file limit is too low, the socket is returned unchanged.
+    The original is closed. If the open file limit is too low, the socket is returned unchanged.
 
     Raises:
         OSError: too many files are open. The original socket is still usable.

@@ -352,7 +352,6 @@ def test_the_error_names_the_rejected_remote_endpoint(world: Overlay, network: A
 
 @pytest.mark.long
 def test_networks_do_not_use_up_the_file_descriptors(world: Overlay, network: Any) -> None:
-    """Libnftables uses select(2), which aborts the process on descriptor 1024 or above."""
     one, _ = world.pair(planes=1)
     one.call(shell.open_files, 940)
     for number in range(1, 21):

@@ -119,7 +119,7 @@ async def test_the_same_answers_come_in_place_of_other_servers(netns: str) -> No
 
 
 async def test_sockets_of_containers_have_high_descriptors(new_netns: Callable[[], str]) -> None:
-    """Sockets for thousands of containers leave room for descriptors used with select(2)."""
+    """Sockets for thousands of containers do not take the reserved descriptors."""
     if resource.getrlimit(resource.RLIMIT_NOFILE)[0] < 2 * FIRST_HIGH:
         pytest.skip("this process may not open 2048 files")
     async with running() as service:
