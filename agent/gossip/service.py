@@ -31,6 +31,7 @@ from agent.gossip.streams import GossipStreams
 from agent.gossip.swim import security
 from agent.gossip.swim.security import GossipKey
 from agent.gossip.swim.transport import Packet, StreamRequest
+from agent.gossip.swim.wire import MemberState
 from swarm.errors import HostError, InvariantError, WireError
 from swarm.net.sockets import limit_segments
 
@@ -224,6 +225,11 @@ class Gossip:
     def knows(self, name: str) -> bool:
         """Return whether gossip has a record of a member, whether it is alive, failed or left."""
         return self._node.db.state.nodes.get(name) is not None
+
+    def suspects(self, name: str) -> bool:
+        """Return whether a member has missed a probe, and has yet to refute that or fail."""
+        member = self._node.swim.members.get(name)
+        return member is not None and member.state is MemberState.SUSPECT
 
     def failed_host(self, name: str) -> str | None:
         """Return a member's address if it is currently marked as failed, or None otherwise."""

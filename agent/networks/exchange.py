@@ -135,6 +135,9 @@ class EndpointExchange:
         network.put_entry(change.table, change.key, change.value, change.owner)
         if (change.table, change.key) in network.cache.entries:
             network.mark_stale(change.table, change.key, restarting=is_restarting)
+        self._release_later(change)
+
+    def _release_later(self, change: TableChange) -> None:
         ends_at = asyncio.get_running_loop().time() + RETURN_HOLD
         self._held[change.network, change.table, change.key] = ends_at
         asyncio.get_running_loop().call_at(ends_at, self._release, change, ends_at)
@@ -142,6 +145,9 @@ class EndpointExchange:
     def _release(self, change: TableChange, ends_at: float) -> None:
         entry = (change.network, change.table, change.key)
         if self._held.get(entry) != ends_at:
+            return
+        if self.gossip is not None and self.gossip.suspects(change.owner):
+            self._release_later(change)  # It may have stopped again before it could withdraw this.
             return
         del self._held[entry]
         network = self._find(change.network)

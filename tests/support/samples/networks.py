@@ -177,6 +177,9 @@ class FakeGossip:
     def knows(self, name: str) -> bool:
         return name in self.states
 
+    def suspects(self, name: str) -> bool:
+        return self.states.get(name) is MemberState.SUSPECT
+
     def failed_host(self, name: str) -> str | None:
         return "192.0.2.1" if self.states.get(name) is MemberState.DEAD else None
 

@@ -292,3 +292,17 @@ async def test_a_task_without_a_process_is_no_backend_while_the_kernel_is_adopte
     restarted.dataplane.reconcile = look_first
     async with gossiping(restarted):
         assert names == [None]
+
+
+async def test_a_node_that_stops_again_right_after_its_return_stays_a_fallback(world, monkeypatch):
+    monkeypatch.setattr(exchange, "RETURN_HOLD", 0.001)
+    async with world.start() as networks:
+        await networks.attach(request())
+        rows = networks.local.by_id[network().id].endpoints.rows
+        backend = lose_backend(world, networks)
+        world.gossip.states["other"] = MemberState.SUSPECT
+        networks.local.entry_changed(replace(backend, has_returned=True))
+        await asyncio.sleep(0.02)
+        assert rows["k"].is_fallback
+        world.gossip.states["other"] = MemberState.ALIVE
+        await until(lambda: not rows["k"].is_fallback)
