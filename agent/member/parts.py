@@ -20,6 +20,7 @@ from agent.member.manager import ManagerProcess
 from agent.member.manager_client import ManagerClient
 from agent.member.restart import host_stays_up
 from agent.member.restored_manager import RestoreWatcher
+from agent.networks import NetworkService
 from agent.tasks.runner import TaskRunner
 from swarm.identity.certs import Credentials
 from swarm.net.dialer import TlsDialer
@@ -40,6 +41,7 @@ class MemberParts:
     gossip: Callable[..., Gossip] = Gossip
     order_listener: Callable[[Path], OrderListener] = OrderListener
     dataplane: Callable[..., Dataplane] = Dataplane
+    networks: Callable[..., NetworkService] = NetworkService
     flows: Callable[..., FlowRecorder] = FlowRecorder
     engine: Callable[[Path | None], HostEngine] = HostEngine
     plugins: Callable[..., Plugins] = Plugins

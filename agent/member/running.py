@@ -436,7 +436,7 @@ class RunningMember:
         flows_file = FlowsFile(self._settings.state_dir, self._state_dir.disk)
         recorded = await flows_file.load()
         await self._dns.ready.wait()
-        service = NetworkService(
+        service = self._parts.networks(
             vtep=vtep,
             session=self.session,
             dataplane=dataplane,

@@ -5,7 +5,7 @@ A backend that is announced before its first ``listen()`` would refuse connectio
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from agent.dns.redirect import ADDRESS as NAME_SERVER
@@ -15,6 +15,9 @@ from swarm.linux.netns import in_netns
 
 Port = tuple[str, int]
 """A protocol and a port number."""
+
+ListeningCheck = Callable[[str, Collection[Port]], set[int]]
+"""The signature of :func:`listening_versions`."""
 
 EPHEMERAL_PORTS: Final = range(32768, 61000)
 """The ephemeral port range, whose UDP sockets are not treated as servers.

@@ -17,6 +17,7 @@ from agent.runtime.spec import State
 from agent.tasks.container import Command, Observed, ResumeAgainError, TaskContainer
 from agent.tasks.exec import serve_commands
 from agent.tasks.host import ImageHost
+from agent.tasks.listening import ListeningCheck, listening_versions
 from agent.tasks.logs import publish_logs
 from agent.tasks.one_off import OneOff, OneOffProcess
 from agent.tasks.process import ProcessContainer, found_tasks
@@ -46,9 +47,18 @@ class TaskRunner:
         host: this node.
         runtime: runs commands. It must already have recovered the containers of an earlier agent.
         timing: timeouts of the task lifecycle.
+        listening: finds the servers in a task's network namespace.
     """
 
-    def __init__(self, host: ImageHost, runtime: Runtime, timing: TaskTiming | None = None) -> None:
+    def __init__(
+        self,
+        host: ImageHost,
+        runtime: Runtime,
+        timing: TaskTiming | None = None,
+        *,
+        listening: ListeningCheck = listening_versions,
+    ) -> None:
+        self._listening = listening
         self._host = host
         self._session = host.session
         self._runtime = runtime
@@ -223,6 +233,7 @@ class TaskRunner:
             networks=self._host.networks,
             container=self._container(task, has_image=has_image),
             timing=self._timing,
+            listening=self._listening,
             others=self._tasks.values,
             stop_signal=StopSignal(sent_at, partial(record_stop_signal, run_dir, task.id)),
         )

@@ -25,7 +25,7 @@ from agent.tasks.container import (
     TaskContainer,
 )
 from agent.tasks.endpoints import overlays
-from agent.tasks.listening import listening_versions, versions_by_port
+from agent.tasks.listening import ListeningCheck, listening_versions, versions_by_port
 from agent.tasks.stop_signal import StopSignal
 from agent.watched import Changes, Watched
 from swarm.compat_messages import split_warnings
@@ -114,7 +114,9 @@ class ServiceTask:
         timing: TaskTiming,
         others: Callable[[], Iterable[ServiceTask]] = tuple,
         stop_signal: StopSignal | None = None,
+        listening: ListeningCheck = listening_versions,
     ) -> None:
+        self._listening = listening
         self._stop_signal = stop_signal or StopSignal()
         self.task = task
         self.removed = False
@@ -222,15 +224,34 @@ class ServiceTask:
     async def _stop_stray(self) -> None:
         """Stop the container of a task that was given up, as soon as its runtime responds."""
         self._networks.set_stage(self._id, Stage.DRAINING)
-        with self._cleaning_up():
+        try:
             observed = await self.container.observe(patient=True)
             if observed is not None and observed.state is State.CREATED:
                 await self._delete_container()
-            elif observed is not None:
-                if not observed.state.over:
-                    await self._stop_signal.stop(self.container, self._grace)
-                await self._disconnect()
+            elif observed is not None and not observed.state.over:
+                await self._stop_signal.stop(self.container, self._grace)
+        except SwarmError as error:
+            log.warning("task.leftover", task=self.task.id, reason=str(error))
+            await self._stop_despite_errors()
+        with self._cleaning_up():
+            await self._disconnect()
         self.is_stray.set(False)
+
+    async def _stop_despite_errors(self) -> None:
+        """Stop the command without the engine, which may have refused to find or stop it.
+
+        It would otherwise keep running beside its replacement.
+        """
+        if self._may_run:
+            with self._cleaning_up():
+                await self.container.stop_directly(self._grace)
+
+    @property
+    def _may_run(self) -> bool:
+        observed = self.container.observed
+        if observed is None:
+            return self.task.status.container is not None
+        return not observed.state.over
 
     async def _abandon(self, reason: str) -> None:
         """Stop the container after an error in the agent or engine, and mark the task failed.
@@ -240,6 +261,7 @@ class ServiceTask:
         self._networks.set_stage(self._id, Stage.DRAINING)
         with self._cleaning_up():
             await self.container.stop(self._grace)
+        await self._stop_despite_errors()
         await self._end(TaskState.FAILED, reason)
 
     async def _end(self, state: TaskState, reason: str = "") -> None:
@@ -445,7 +467,7 @@ class ServiceTask:
         if not attachments:
             return False
         ports = spec.target_ports(self.task)
-        versions = await asyncio.to_thread(listening_versions, attachments[0].netns, ports)
+        versions = await asyncio.to_thread(self._listening, attachments[0].netns, ports)
         if versions:
             self._has_listened = True
             self._networks.set_portless(self._id, "")

@@ -22,7 +22,6 @@ from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
 from agent.ports.allowlist_filter import ClientFilter
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
 from agent.tasks import stop_signal
-from agent.tasks import task as module
 from agent.tasks.container import Observed
 from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
@@ -257,6 +256,7 @@ class RunnerRig:
         self.session = FakeSession()
         self.networks = FakeNetworks(self.events)
         self.runtime = FakeRuntime(self.events)
+        self.listening = lambda netns, _: {4} if netns == "/proc/1/ns/net" else set()
         nowhere = Path("/nowhere")
         engine = HostEngine(nowhere)
         engine.state.set(EngineState(phase=Phase.ABSENT, since=float("inf")))
@@ -277,6 +277,7 @@ class RunnerRig:
             self.runtime,  # type: ignore[arg-type]
             # Connections that are going to end get all the time they need, also on a busy machine.
             timing=replace(FAST, drain=60) if 0 < self.networks.busy < 10 else FAST,
+            listening=self.listening,
         )
         async with asyncio.timeout(10), asyncio.TaskGroup() as group:
             running = group.create_task(runner.run())
@@ -296,10 +297,7 @@ class RunnerRig:
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> RunnerRig:
-    monkeypatch.setattr(
-        module, "listening_versions", lambda netns, _: {4} if netns == "/proc/1/ns/net" else set()
-    )
+def world() -> RunnerRig:
     return RunnerRig()
 
 
@@ -317,7 +315,7 @@ async def test_a_task_runs_and_is_announced_once_it_listens(world: RunnerRig) ->
 async def test_a_task_that_does_not_listen_yet_has_only_its_names(
     world: RunnerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "listening_versions", lambda *_: set())
+    world.listening = lambda *_: set()
     monkeypatch.setitem(globals(), "FAST", replace(FAST, listen=3600))
     async with world.start():
         world.assign(task())
@@ -325,10 +323,8 @@ async def test_a_task_that_does_not_listen_yet_has_only_its_names(
         assert "serving" not in world.events
 
 
-async def test_a_task_that_never_listens_is_announced_after_a_while(
-    world: RunnerRig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(module, "listening_versions", lambda *_: set())
+async def test_a_task_that_never_listens_is_announced_after_a_while(world: RunnerRig) -> None:
+    world.listening = lambda *_: set()
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
@@ -338,10 +334,10 @@ async def test_a_task_that_never_listens_is_announced_after_a_while(
 class Polls:
     """A command that does not listen until ``versions`` is set."""
 
-    def __init__(self, monkeypatch, **timing):
+    def __init__(self, world, monkeypatch, **timing):
         self.count = 0
         self.versions = set()
-        monkeypatch.setattr(module, "listening_versions", self)
+        world.listening = self
         monkeypatch.setitem(globals(), "FAST", replace(FAST, **timing))
 
     def __call__(self, *_):
@@ -351,7 +347,7 @@ class Polls:
 
 @pytest.mark.parametrize("meanwhile", ["its endpoints vanish", "the agent restarts"])
 async def test_a_task_that_crashes_before_it_listens_never_runs(world, monkeypatch, meanwhile):
-    Polls(monkeypatch, listen=3600)
+    Polls(world, monkeypatch, listen=3600)
     async with contextlib.AsyncExitStack() as agent:
         await agent.enter_async_context(world.start())
         world.assign(task())
@@ -373,7 +369,7 @@ PUBLISHED = Endpoint(ports=(PortConfig(target_port=80, published_port=8080),))
 
 
 async def test_a_slow_server_does_not_replace_one_that_serves(world, monkeypatch):
-    polls = Polls(monkeypatch, listen=0, takeover=3600)
+    polls = Polls(world, monkeypatch, listen=0, takeover=3600)
     async with world.start():
         world.assign(task(endpoint=PUBLISHED))
         await until(lambda: polls.count > 3)
@@ -383,7 +379,7 @@ async def test_a_slow_server_does_not_replace_one_that_serves(world, monkeypatch
 
 
 async def test_the_wait_for_a_slow_server_is_limited(world, monkeypatch):
-    Polls(monkeypatch, listen=0, takeover=0.01)
+    Polls(world, monkeypatch, listen=0, takeover=0.01)
     async with world.start():
         world.assign(task(endpoint=PUBLISHED))
         await world.reached("RUNNING")
@@ -395,7 +391,7 @@ def portless(world):
 
 
 async def test_a_task_is_portless_until_it_listens_late(world, monkeypatch):
-    polls = Polls(monkeypatch)
+    polls = Polls(world, monkeypatch)
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
@@ -405,7 +401,7 @@ async def test_a_task_is_portless_until_it_listens_late(world, monkeypatch):
 
 
 async def test_a_task_with_a_published_port_is_never_portless(world, monkeypatch):
-    polls = Polls(monkeypatch, listen=0, takeover=3600)
+    polls = Polls(world, monkeypatch, listen=0, takeover=3600)
     world.networks.portless_peers = spec_digest(task())
     async with world.start():
         world.assign(task(endpoint=PUBLISHED))
@@ -417,7 +413,7 @@ async def test_a_task_with_a_published_port_is_never_portless(world, monkeypatch
 
 
 async def test_a_task_among_portless_peers_runs_at_once_but_gets_no_connections(world, monkeypatch):
-    polls = Polls(monkeypatch, listen=3600)
+    polls = Polls(world, monkeypatch, listen=3600)
     world.networks.portless_peers = spec_digest(task())
     async with world.start():
         world.assign(task())
@@ -433,7 +429,7 @@ async def test_a_task_among_portless_peers_runs_at_once_but_gets_no_connections(
 
 
 async def test_a_changed_task_must_outlast_the_wait_despite_portless_peers(world, monkeypatch):
-    polls = Polls(monkeypatch, listen=3600)
+    polls = Polls(world, monkeypatch, listen=3600)
     world.networks.portless_peers = "another digest"
     async with world.start():
         world.assign(task())
@@ -446,7 +442,7 @@ async def test_a_changed_task_must_outlast_the_wait_despite_portless_peers(world
 
 @pytest.mark.parametrize("listens", [False, True])
 async def test_a_restarted_agent_checks_whether_a_task_is_portless(world, monkeypatch, listens):
-    polls = Polls(monkeypatch)
+    polls = Polls(world, monkeypatch)
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
@@ -459,7 +455,7 @@ async def test_a_restarted_agent_checks_whether_a_task_is_portless(world, monkey
 
 
 async def test_the_checks_of_a_portless_task_end(world, monkeypatch):
-    polls = Polls(monkeypatch, listen=0, portless=0)
+    polls = Polls(world, monkeypatch, listen=0, portless=0)
     async with world.start():
         world.assign(task())
         await until(lambda: world.networks.balancing)
@@ -909,3 +905,21 @@ async def test_leaving_stops_all_tasks(world: RunnerRig) -> None:
         await runner.leave()
         assert world.runtime.workloads == {}
         assert world.networks.held == []
+
+
+async def test_a_task_whose_stop_is_refused_does_not_outlive_its_report(world: RunnerRig) -> None:
+    stop = world.runtime.stop
+    refusals = [HostError("refused"), HostError("refused")]
+
+    async def refuse_twice(*arguments: Any, **options: Any) -> int:
+        if refusals:
+            raise refusals.pop()
+        return await stop(*arguments, **options)
+
+    world.runtime.stop = refuse_twice
+    async with world.start():
+        world.assign(task())
+        await world.reached("RUNNING")
+        world.assign(replace(task(), desired_state=TaskState.SHUTDOWN))
+        await world.reached("FAILED")
+        assert world.runtime.get(ID).state is State.EXITED
