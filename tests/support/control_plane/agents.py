@@ -20,7 +20,7 @@ class Agent:
 
     Attributes:
         gossips_like_docker: it follows memberlist's rules, and forgets a dead node's entries.
-        started_at: when its process last started, by the world's clock.
+        started_at, exited_at: when its process last started and ended, by the world's clock.
         member, names, gossip, keeper: parts of that process, which register themselves here.
         keeper_process: the last keeper that a daemon has left behind.
         order_port: the socket for stop orders that a daemon or a keeper has last opened.
@@ -42,7 +42,7 @@ class Agent:
         self.gossips_like_docker = self.up = self.is_stopping = False
         self.member = self.names = self.gossip = self.keeper = self.keeper_process = None
         self.order_port = None
-        self.started_at = 0
+        self.started_at = self.exited_at = 0
 
     def join(self):
         """Write the files that ``swarm join`` would."""
@@ -91,7 +91,7 @@ class Agent:
     def _exited(self, thread):
         if thread.is_dead:
             return
-        self.up = False
+        self.up, self.exited_at = False, self.host.clock.now
         crash(thread)
         self.host.engine.driver_closed()
         if self.gossip is not None:

@@ -15,7 +15,6 @@ from agent.engines import docker, docker_plugin, driver, host, plugin, plugins
 from agent.keeper import protocol
 from agent.linux import privileges
 from agent.member import gossiping, member, restart, running
-from agent.networks import NetworkService
 from agent.tasks import image, outage, task
 from manager.process import manager
 from manager.raft import node, thread
@@ -128,7 +127,6 @@ protocol.ORDERS = "orders"
 daemon.DaemonParts = _agent_parts
 daemon._until_signalled = lambda options, *_, run=daemon._until_signalled: run(options)
 docker.Docker = _Docker
-running.NetworkService = lambda find_empty, **options: NetworkService(**options)
 manager.Manager, node.RaftNode, thread.RaftThread = _Manager, _RaftNode, _RaftThread
 
 # Its keeper takes no orders, so a node that is down may always run a second copy.

@@ -16,6 +16,7 @@ from agent.engines.plugins import Plugins
 from agent.member.member import Member
 from agent.member.parts import MemberParts
 from agent.member.restored_manager import RestoreWatcher
+from agent.networks import NetworkService
 from agent.nft.writer import TableWriter
 from agent.places import ContainerNetns
 from agent.tasks.runner import TaskRunner
@@ -108,10 +109,10 @@ class _Dns(DnsService):
 
     def __init__(self, _, **options):
         super().__init__(_Names(), **options)
-        this_host().agent.names = self.names
         self._namespaces = {}
 
     async def serve(self, key, netns_path, **_):
+        this_host().agent.names = self.names  # until now, nobody could ask
         self._namespaces[key] = netns_path
 
     async def stop(self, key):
@@ -160,10 +161,11 @@ _MEMBER_PARTS = MemberParts(
     gossip=GossipService,
     order_listener=order_listener,
     dataplane=Dataplane,
+    networks=partial(NetworkService, find_empty=containers.empty_namespaces),
     flows=Absent,
     engine=partial(HostEngine, parts=_ENGINE_PARTS),
     plugins=partial(Plugins, cni_server=_Cni, cni_service=_Cni),
-    task_runner=partial(TaskRunner),
+    task_runner=partial(TaskRunner, listening=containers.listening_versions),
     require_namespaces=lambda: None,
     routes_label=lambda *_: "",
     host_stays_up=lambda: True,

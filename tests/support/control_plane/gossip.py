@@ -81,12 +81,14 @@ class GossipService(Gossip):
     async def run(self):
         config = self._config
         assert not self._agent.has_order_port, "gossip finds its port in use"
+        # A real engine has a new name after each restart, so only the first run imitates one.
+        is_engine = self._agent.gossips_like_docker and self._agent.gossip is None
         self._agent.gossip = self
         self.member = self._network.start(
             config.advertise_host,
             name=config.node_name,
             incarnation=config.incarnation,
-            prepare=behave_like_an_engine if self._agent.gossips_like_docker else None,
+            prepare=behave_like_an_engine if is_engine else None,
         )
         self._node = self.member.node
         self._ready.set()

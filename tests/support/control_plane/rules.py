@@ -29,6 +29,8 @@ EXIT = 30
 """From the exit of a task until the managers know of it, while the kernel hangs."""
 STOP = 35
 """From SIGTERM until the daemon has exited, whatever hangs."""
+DETECTION = 30
+"""From the exit of a daemon until gossip has told all nodes."""
 QUIET = 7
 """How long the endpoints are watched once they are right. No announcement is delayed so long."""
 MAX_ELECTIONS = 6
@@ -200,16 +202,23 @@ class Rules:
     def backends_written(self, host):
         if self.forbids_returns:
             self._compare(host, "backends", _router(host).backends())
+            if NETWORK not in host.kernel.routers:
+                self._compare(host, "names", set())
 
     def names_changed(self, host):
-        if self.forbids_returns:
+        if self.forbids_returns and host.agent.names is not None:
             self._compare(host, "names", _names(host))
 
     def _compare(self, host, what, addresses):
         """Require that no task returns to a node that has dropped it.
 
-        While its own daemon is away, it may return as a last resort.
+        While its own daemon is away, it may return as a last resort. A node that has left the
+        network remembers nothing.
         """
+        if NETWORK not in host.kernel.routers:
+            self._known.pop((host, what), None)
+            self._dropped.pop((host, what), None)
+            return
         known, dropped = self._known[host, what], self._dropped[host, what]
         for address in sorted((addresses - known) & dropped):
             task = self._by_address[address]
@@ -222,14 +231,13 @@ class Rules:
     def _is_withdrawn(self, task):
         """Return whether a task had ended or been replaced before its daemon last started.
 
-        That daemon has then never had a reason to announce it.
+        That daemon has never had a reason to announce it. Nor has one that is long gone.
         """
-        host = self._world.hosts[task.node_id]
-        container = self._containers[task.id]
-        return (
-            min(container.ended_at, self._unwanted_at.get(task.id, math.inf))
-            < host.agent.started_at
-        )
+        agent = self._world.hosts[task.node_id].agent
+        ended_at = self._containers[task.id].ended_at
+        obsolete_at = min(ended_at, self._unwanted_at.get(task.id, math.inf))
+        is_long_gone = not agent.up and self._world.clock.now > agent.exited_at + 1000 * DETECTION
+        return obsolete_at < (math.inf if is_long_gone else agent.started_at)
 
 
 def _address_of(task):
@@ -242,7 +250,7 @@ def _router(host):
 
 def _reaches(host, task):
     name = f"{task.service_annotations.name}.{task.slot}.{task.id}"
-    has_name = host.agent.names.lookup([NETWORK], name, "A")
+    has_name = host.agent.names and host.agent.names.lookup([NETWORK], name, "A")
     return has_name and _address_of(task) in _router(host).routes({_address_of(task)})
 
 

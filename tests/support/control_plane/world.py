@@ -14,12 +14,9 @@ from tempfile import TemporaryDirectory
 
 from grpc.aio import AioRpcError
 
-from agent.member import running
-from agent.tasks import task as task_module
 from manager.cluster.network_keys import with_first_keys
 from manager.cluster.networks import create_network
 from manager.raft import RaftRole
-from support.control_plane import containers
 from support.control_plane.agents import Agent
 from support.control_plane.engine import Dockerd
 from support.control_plane.gossip import GossipNetwork
@@ -269,12 +266,6 @@ def simulated_world(seed=0, **options):
             *((module, "log", world.journal) for module in _logging_modules()),
             (random, "_urandom", random.Random(~seed).randbytes),  # the source of all IDs
             *_CLOCKS,
-            (task_module, "listening_versions", containers.listening_versions),
-            (
-                running,
-                "NetworkService",
-                partial(running.NetworkService, find_empty=containers.empty_namespaces),
-            ),
         )
         for owner, name, value in replacements:
             stack.callback(setattr, owner, name, getattr(owner, name))
