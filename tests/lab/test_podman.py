@@ -17,6 +17,7 @@ from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.waiting import eventually
 
+from swarm.docker.address_pools import PODMAN_DROP_IN
 from swarmctl.lab import podman
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE
@@ -432,3 +433,22 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
         lambda: "trap" not in run(*processes), seconds=60, what="the command has not hung up"
     )
     assert lab.run("m1", "swarm", "service", "exec", "db", "missing").returncode in {125, 126, 127}
+
+
+def test_podmans_own_networks_and_overlays_avoid_each_other(run: Podman) -> None:
+    def subnet(name: str) -> str:
+        return run("network", "inspect", "--format", "{{(index .Subnets 0).Subnet}}", name)
+
+    def reported() -> str:
+        return run.cluster.swarm("m1", "node", "inspect", "w1")
+
+    run.cluster.network("in-pool", "--subnet", "10.89.0.0/23")
+    eventually((run.cluster.lab.state.run_dir("w1") / "runtimes" / PODMAN_DROP_IN).exists, bool)
+    run("network", "create", "automatic")
+    assert subnet("automatic") == "10.89.2.0/24"
+    run("network", "create", "--subnet", "10.89.1.0/24", "chosen")
+    eventually(reported, lambda text: "10.89.1.0/24" in text and "10.89.2.0/24" in text)
+    report = " ".join(run.cluster.attempt("m1", "doctor").stdout.split())
+    assert "Podman network chosen (10.89.1.0/24) overlaps the overlay network in-pool" in report
+    run("network", "rm", "automatic", "chosen")
+    run.cluster.remove_network("in-pool")
