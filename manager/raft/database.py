@@ -26,7 +26,10 @@ from typing import Final
 from manager.raft.errors import CorruptStateError, StorageError, remedy
 from swarm.util.files import replace_file, sync_directory
 
-MAX_IDLE_WAL_BYTES: Final = 4 * 1024 * 1024
+CHECKPOINT_PAGES: Final = 400
+"""Size of the WAL at which it is moved into the database file, which takes three more syncs."""
+
+MAX_IDLE_WAL_BYTES: Final = 2 * 1024 * 1024
 """Size to which the WAL shrinks again after a large transaction, such as a snapshot."""
 
 _COUNT_PREFIX: Final = b"overswarm-writes"
@@ -205,6 +208,7 @@ def _connect(path: Path) -> sqlite3.Connection:
         # The lock that keeps other processes out lasts as long as the connection.
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         connection.execute("PRAGMA synchronous = FULL")
+        connection.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_PAGES}")
         connection.execute(f"PRAGMA journal_size_limit = {MAX_IDLE_WAL_BYTES}")
         connection.execute("PRAGMA cell_size_check = ON")
         # Overwrite deleted records, so that nothing readable with an old data key remains.

@@ -8,5 +8,6 @@ See ``docs/internals/testing.md``. With ``compat``, it also runs the source of 0
 - ``kernel``, ``engine``, ``engine_client``, ``containers``, ``keeper``, ``gossip``: the models.
 - ``world``: a swarm of such hosts, and its user.
 - ``faults``: what can stall. ``rules``: what must hold. ``scenario``: the course of a seed, and
-  ``daemon_faults`` the courses that hit daemons, kernels and engines.
+  ``daemon_faults`` the courses that hit daemons, kernels and engines. ``disks`` has the course
+  with slow disks.
 """

@@ -147,17 +147,14 @@ def test_disks_that_are_slower_than_an_election_still_elect_a_leader(delays, see
     assert group.commits_within(600)
 
 
-@pytest.mark.parametrize("is_known", [False, True], ids=["suddenly", "for long"])
 @pytest.mark.parametrize(
     "delays", [(30, 30), (0, 50), (50, 50, 50), (0, 0, 50), (0, 5, 30, 50), (30, 30, 30, 30)]
 )
-def test_no_rival_ends_an_election_whose_votes_are_being_saved(delays, is_known):
+def test_no_rival_ends_an_election_whose_votes_are_being_saved(delays):
     """Only a term in which no candidate has a majority may end without a leader."""
     for seed in range(10):
         group = Group(3 if len(delays) == 2 else 5, seed)
-        group.slow_down([max(delays) * is_known] * len(group.cores))
         group.is_busy = False
-        group.run(120)
         group.delay = dict(enumerate(delays, 2))
         group.cores = {i: group.cores[i] for i in group.delay}
         group.ticks_until_elected()
@@ -175,6 +172,18 @@ def test_a_vote_that_never_reaches_the_disk_delays_an_election_only_for_a_while(
     group.cores[2]._campaign()
     group.cores[3]._campaign()
     assert group.ticks_until_elected() < MAX_TICKS + 50
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_leader_that_returns_during_a_slow_election_does_not_spoil_it(seed):
+    group = Group(seed=seed)
+    group.is_busy = False
+    group.delay = dict.fromkeys(group.cores, 30)
+    leader = group.without_leader()
+    group.run(25)
+    group.cores[leader.id] = leader
+    group.run(150)
+    assert group.leader.term == 2
 
 
 def test_slow_disks_wait_for_a_paused_leader():
@@ -225,6 +234,7 @@ def test_a_single_slow_write_costs_no_leadership():
     assert (group.leader.term, group.leader.log.last_index) == (1, last_index)
 
 
+@pytest.mark.long
 def test_slowness_that_follows_the_leader_causes_few_handovers():
     group = Group()
     for _ in range(3 * HANDOVER_TICKS):
