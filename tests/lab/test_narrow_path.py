@@ -45,12 +45,13 @@ def test_joins_raft_sessions_gossip_and_exec_send_no_large_packet(is_ipv6):
             *("m2", "service", "create", "--name", "web", "--network", "net", "--replicas", "4"),
             *("--constraint", "node.hostname==w1", "-e", f"LARGE={large}", "--", "sleep", "600"),
         )
-        assert large in cluster.swarm("m2", "service", "exec", "web.1", "env")
 
         def addresses():
             lookup = cluster.attempt("m2", "exec", "client", "getent", "hosts", "tasks.web")
             return len(lookup.stdout.splitlines())
 
         eventually(addresses, 4)
+        command = ("m2", "service", "exec", "web.1", "env")
+        eventually(lambda: large in cluster.attempt(*command).stdout, True)
         counted = lab.run("m1", *switch, "list counter bridge narrow control").stdout
         assert "packets 0 " in counted
