@@ -22,13 +22,11 @@ _WAIT: Final = 'printf %s "$0" 2>/dev/null >/proc/$$/comm; read -r _'
 """Shell commands that set the process's name, and wait for the end of its standard input."""
 
 # Compatibility with 0.7 and earlier: after a downgrade, the entry point has its old name.
-_RUN_MODULE: Final = """
-python=$1 module=agent.keeper_main
-[ -e "$2" ] || module=agent.dns_standby
-shift 2
-exec "$python" -X "$0" -P -m $module "$@"
+_RUN_COMMAND: Final = """
+[ -e "$1" ] && shift && exec "$@"
+python=$2; shift 7; exec "$python" -X "$0" -P -m agent.dns_standby "$@"
 """
-"""Shell commands that run the entry point. ``-X`` keeps the keeper's name in its command line."""
+"""Shell commands that take the entry point's path, followed by the command that runs it."""
 
 
 def is_downgraded() -> bool:
@@ -38,8 +36,10 @@ def is_downgraded() -> bool:
 
 def start_keeper(run_dir: Path, descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
     """Start a shell that holds descriptors, and runs :mod:`agent.keeper_main` once we exit."""
-    arguments = (sys.executable, _ENTRY_POINT, run_dir, os.getpid(), *descriptors)
-    return start_shell(_RUN_MODULE, list(map(str, arguments)), run_dir, descriptors)
+    # Python ignores an unknown -X option, which keeps the keeper's name in its command line.
+    python = (sys.executable, "-X", KEEPER_NAME, "-P", "-m", "agent.keeper_main")
+    arguments = (_ENTRY_POINT, *python, run_dir, os.getpid(), *descriptors)
+    return start_shell(_RUN_COMMAND, list(map(str, arguments)), run_dir, descriptors)
 
 
 def start_shell(
