@@ -11,9 +11,9 @@ from __future__ import annotations
 import contextlib
 import socket
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from agent.linux.netlink import (
@@ -54,11 +54,13 @@ _VERDICT_CODE = 1
 _VERDICT_CHAIN = 2
 
 _VERDICTS: Final = {"goto": (-4).to_bytes(4, "big", signed=True)}
-_FAMILIES: Final = {"inet": 1}
+_FAMILIES: Final = {"inet": 1, "ip": 2, "netdev": 5, "ip6": 10}
 _PROTOCOLS: Final = {"tcp": 6, "udp": 17, "sctp": 132}
 _ENCODERS: Final[Mapping[str, Callable[[str], bytes]]] = {
     "ipv4_addr": partial(socket.inet_pton, socket.AF_INET),
     "ipv6_addr": partial(socket.inet_pton, socket.AF_INET6),
+    "ether_addr": lambda text: bytes.fromhex(text.replace(":", "")),
+    "ifname": lambda text: text.encode().ljust(16, b"\0"),
     "inet_proto": lambda text: bytes([_PROTOCOLS[text]]),
     "inet_service": lambda text: int(text).to_bytes(2, "big"),
     "mark": lambda text: int(text).to_bytes(4, sys.byteorder),
@@ -67,6 +69,14 @@ _UNSUPPORTED: Final = (LookupError, ValueError, OverflowError, OSError)
 """The errors with which encoding fails for a type or notation that only the library knows."""
 
 _sockets: WeakKeyDictionary[Nftables, NetlinkSocket] = WeakKeyDictionary()
+
+
+class Change(NamedTuple):
+    """The elements to delete from a table's sets, and those to add afterwards."""
+
+    table: Table
+    deleted: Elements
+    added: Elements
 
 
 def socket_of(nft: Nftables) -> NetlinkSocket:
@@ -89,19 +99,26 @@ def generation(netlink: NetlinkSocket) -> int:
 def change_elements(
     netlink: NetlinkSocket, table: Table, before: Elements, after: Elements
 ) -> bool:
-    """Try to replace elements in one transaction, and return whether that has happened.
+    """Try to replace the elements of one table; see :func:`apply`."""
+    change = Change(table, missing_elements(before, after), missing_elements(after, before))
+    return apply(netlink, [change])
+
+
+def apply(netlink: NetlinkSocket, changes: Sequence[Change]) -> bool:
+    """Try to make changes in one transaction, and return whether that has happened.
 
     If not, nothing has changed, and the library can make the change or explain the error.
     """
-    deleted = missing_elements(before, after)
-    added = missing_elements(after, before)
-    if sum(map(len, (*deleted.values(), *added.values()))) > MAX_ELEMENTS:
+    count = 0
+    for _, deleted, added in changes:
+        count += sum(map(len, (*deleted.values(), *added.values())))
+    if count > MAX_ELEMENTS:
         return False
+    messages: list[Message] = []
     try:
-        messages = [
-            *_messages(_DELSETELEM, table, deleted),
-            *_messages(_NEWSETELEM, table, added),
-        ]
+        for table, deleted, added in changes:
+            messages += _messages(_DELSETELEM, table, deleted)
+            messages += _messages(_NEWSETELEM, table, added)
     except _UNSUPPORTED:
         return False
     with contextlib.suppress(NetlinkError):

@@ -34,6 +34,7 @@ from agent.linux import ethtool, rtnetlink
 from agent.linux.netlink import Message, NetlinkError
 from agent.linux.rtnetlink import LOOPBACK, NTF_EXT_LEARNED, NUD_NOARP, RouteSocket
 from agent.linux.sysctl import IpSysctls
+from agent.nft import Table, direct
 from swarm.errors import ConflictError, HostError, InvalidArgumentError, InvariantError
 from swarm.linux.netns import in_netns, open_netns, own_netns, same_netns
 from swarm.linux.nftables import Nftables
@@ -89,16 +90,7 @@ def execute(
         ):
             batch = list(group)
             if kind == "nftables":
-                commands = [
-                    firewall.command(
-                        operation.object,
-                        put=isinstance(operation, Put),
-                        replaces=isinstance(operation, Put) and operation.replaces,
-                    )
-                    for operation in batch
-                    if isinstance(operation.object, objects.PlannedTable | objects.SetElement)
-                ]
-                nft.run("\n".join(commands))
+                _change_nftables(nft, batch)
                 on_transaction()
             elif kind == "ipsec":
                 ipsec.apply(settings, batch)
@@ -109,6 +101,29 @@ def execute(
             else:
                 for operation in batch:
                     _execute(operation, netlink, sysctls, host)
+
+
+def _change_nftables(nft: Nftables, batch: Sequence[Operation]) -> None:
+    """Execute operations on tables and set elements as one transaction."""
+    changes = []
+    commands = []
+    for operation in batch:
+        item = operation.object
+        put = isinstance(operation, Put)
+        replaces = isinstance(operation, Put) and operation.replaces
+        if isinstance(item, objects.PlannedTable | objects.SetElement):
+            commands.append(firewall.command(item, put=put, replaces=replaces))
+        if (
+            isinstance(item, objects.SetElement)
+            and item.types
+            and len(batch) <= direct.MAX_ELEMENTS
+        ):
+            table = Table(name=f"{item.family} {item.table}", sets={item.set: item.types})
+            element = {item.set: {item.value: item.data}}
+            deleted = element if replaces or not put else {}
+            changes.append(direct.Change(table, deleted, element if put else {}))
+    if len(changes) < len(batch) or not direct.apply(direct.socket_of(nft), changes):
+        nft.run("\n".join(commands))
 
 
 def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, host: int) -> None:

@@ -44,6 +44,9 @@ _CLAMP: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mt
 _FROM_TUNNEL: Final = f'iifname "{VXLAN_PREFIX}*"'
 _FROM_CONTAINER: Final = f'iifname "{PORT_PREFIX}*"'
 
+_SETS: Final = {"macs": "ether_addr", "local4": "ipv4_addr", "local6": "ipv6_addr"}
+"""The types of the sets that hold a router's local endpoints."""
+
 
 def build_table(
     family: str,
@@ -106,7 +109,7 @@ def router_tables(
         "netdev",
         TABLE,
         {"local-source": Chain("", local_source), **hooks},
-        sets={"macs": "ether_addr", "local4": "ipv4_addr", "local6": "ipv6_addr"},
+        sets=_SETS,
         devices=devices,
     )
     # Containers may only use their own addresses. For IPv4, rp_filter is cheaper.
@@ -120,12 +123,13 @@ def router_tables(
 
 def local_address(ip: IPAddress) -> SetElement:
     """Return the set element for an address on this node."""
-    return SetElement(family="netdev", table=TABLE, set=f"local{ip.version}", value=str(ip))
+    name = f"local{ip.version}"
+    return SetElement(family="netdev", table=TABLE, set=name, value=str(ip), types=_SETS[name])
 
 
 def accepted_mac(mac: str) -> SetElement:
     """Return the set element for the MAC address of a local endpoint."""
-    return SetElement(family="netdev", table=TABLE, set="macs", value=mac)
+    return SetElement(family="netdev", table=TABLE, set="macs", value=mac, types=_SETS["macs"])
 
 
 # --- the host --------------------------------------------------------------------------------

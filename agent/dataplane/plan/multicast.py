@@ -177,10 +177,27 @@ def link_local(mac: str) -> IPv6Address:
 
 
 def _element(version: int, name: str, value: object, data: str = "") -> SetElement:
-    family = FAMILIES[version]
     return SetElement(
-        family=family, table=names.MULTICAST_TABLE, set=name, value=str(value), data=data
+        family=FAMILIES[version],
+        table=names.MULTICAST_TABLE,
+        set=name,
+        value=str(value),
+        data=data,
+        types=_sets(version)[name],
     )
+
+
+def _sets(version: int) -> dict[str, str]:
+    """Return the types of the table's sets, by name."""
+    sets = {
+        "next": "mark : mark",
+        "receivers": f"mark : ipv{version}_addr",
+        "ports": "ifname . mark",
+        "rates": "ifname; size 65535; flags dynamic,timeout; timeout 10s",
+    }
+    if version == 6:
+        sets["link_local"] = "ifname . ipv6_addr"
+    return sets
 
 
 def _table(network: OverlayNetwork, version: int) -> PlannedTable:
@@ -188,12 +205,7 @@ def _table(network: OverlayNetwork, version: int) -> PlannedTable:
     rate = network.options.rate
     hop = ALL_NODES[version]
     across_nodes = network.options.scope is Scope.SWARM
-    sets = {
-        "next": "mark : mark",
-        "receivers": f"mark : ipv{version}_addr",
-        "ports": "ifname . mark",
-        "rates": "ifname; size 65535; flags dynamic,timeout; timeout 10s",
-    }
+    sets = _sets(version)
     if version == 4:
         cidrs = (subnet.cidr for subnet in network.subnets if subnet.cidr.version == 4)
         broadcasts = "".join(f", {cidr.broadcast_address}" for cidr in cidrs)
@@ -204,7 +216,6 @@ def _table(network: OverlayNetwork, version: int) -> PlannedTable:
         # The fib lookup accepts 0.0.0.0/8 for the sake of DHCP, so drop it explicitly.
         forged: tuple[str, ...] = ("ip saddr 0.0.0.0/8 drop", "fib saddr . iif oif missing drop")
     else:
-        sets["link_local"] = "ifname . ipv6_addr"
         # Listener and neighbour discovery are for the router. No container may be another one's
         # router.
         ignored = (

@@ -402,7 +402,10 @@ class PlannedTable(KernelObject):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetElement(KernelObject):
-    """An element of a set in an nftables table; in a map, ``value`` is the key of ``data``."""
+    """An element of a set in an nftables table; in a map, ``value`` is the key of ``data``.
+
+    If ``types`` gives the set's type, the element is written without libnftables, which is quicker.
+    """
 
     identifiers: ClassVar = ("family", "table", "set", "value")
     family: str
@@ -410,6 +413,7 @@ class SetElement(KernelObject):
     set: str
     value: str
     data: str = ""
+    types: str = field(default="", compare=False)
     order: ClassVar[int] = 9
 
 

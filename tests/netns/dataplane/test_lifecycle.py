@@ -351,10 +351,13 @@ def test_the_error_names_the_rejected_remote_endpoint(world: Overlay, network: A
 
 
 @pytest.mark.long
-def test_networks_do_not_use_up_the_file_descriptors(world: Overlay, network: Any) -> None:
-    one, _ = world.pair(planes=1)
-    one.call(shell.open_files, 940)
-    for number in range(1, 21):
-        one.plane.put_network(network(number))
-    world.attach(one, network(20), "10.0.20.2/24")
-    assert one.plane.check().failures == ()
+def test_attaching_and_detaching_need_no_call_of_libnftables(world: Overlay, network: Any) -> None:
+    net = network(1, "10.0.1.0/24", "fd00:1::/64")
+    one, _ = world.pair(net, planes=1)
+    one.call(shell.forbid_libnftables, True)
+    for number in (2, 4, 3):
+        world.attach(one, net, f"10.0.1.{number}/24", f"fd00:1::{number}/64")
+    one.plane.detach(next(iter(world.endpoints)))
+    one.call(shell.forbid_libnftables, False)
+    result = one.plane.check()
+    assert (result.drift, result.failures) == (0, ())

@@ -116,6 +116,8 @@ def test_a_change_of_a_damaged_table_restores_it_and_a_rejected_one_is_forgotten
         ("ipv6_addr", {"fd00::1": ""}, {"fd00::2": ""}),
         ("inet_service : mark", {"80": "1"}, {"80": "65537"}),
         ("ipv4_addr . mark : ipv4_addr", {}, {"10.0.0.1 . 258": "10.0.0.2"}),
+        ("ether_addr", {"02:00:00:00:00:01": ""}, {"02:42:0a:00:01:fe": ""}),
+        ("ifname . mark", {"a . 1": ""}, {"fifteen-letters . 258": ""}),
         ("inet_proto . inet_service : verdict", {}, {"sctp . 80": "goto other"}),
         (
             "ipv6_addr . inet_proto . inet_service . mark : ipv6_addr . inet_service",

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import resource
 import subprocess
 import time
 from pathlib import Path
+from unittest import mock
 
 from agent.linux import ethtool
 from swarm.linux import libc
 from swarm.linux.netns import NetnsDirectory, open_netns
+from swarm.linux.nftables import Nftables
 
 
 def sh(command: str) -> str:
@@ -37,11 +38,12 @@ def allow_many_files() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-def open_files(count: int) -> None:
-    """Open this many files and keep them open."""
-    allow_many_files()
-    for _ in range(count):
-        os.open(os.devnull, os.O_RDONLY)
+def forbid_libnftables(forbidden: bool) -> None:
+    """Make this process's nftables transactions fail if they need the library, or allow them."""
+    if forbidden:
+        mock.patch.object(Nftables, "run", side_effect=AssertionError).start()
+    else:
+        mock.patch.stopall()
 
 
 def join(pid: int) -> None:
