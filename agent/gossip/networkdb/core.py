@@ -212,15 +212,16 @@ class NetworkDB:
             leaving=not event.joining,
             changed=state.timers.now,
             encoded=data or encode(event),
+            dropped=frozenset() if known is None else known.dropped,
         )
         state.nodes.attach(node, event.network, attachment)
         if not event.joining:
-            dropped = set() if known is None else set(known.dropped)
+            dropped = set()
             for key, entry in list(state.tables.network(event.network).items()):
                 if entry.owner == node.name and not entry.deleted:
                     state.tables.remove(event.network, key)
-                    dropped.add(entry.time)
-            attachment.dropped = frozenset(dropped)
+                    dropped.add((key.key, entry.time))
+            attachment.dropped = frozenset(dropped) or attachment.dropped
         elif not was_attached:
             self._apply_deferred(node.name)
         return True
@@ -245,10 +246,11 @@ class NetworkDB:
         if node is not None and node.state is NodeRecordState.LEFT:
             state.rejects[GossipReject.UNKNOWN_NODE] += 1
             return
+        if node is not None and node.has_dropped(event.network, event.key, event.time):
+            return
         if node is None or not node.on_network(event.network):
             state.rejects[GossipReject.NOT_ATTACHED] += 1
-            if node is None or not node.has_dropped(event.network, event.time):
-                self._defer(event.owner, data, sender)
+            self._defer(event.owner, data, sender)
             return
         if key in local.entries:
             me = state.swim.me

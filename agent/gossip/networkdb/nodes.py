@@ -19,15 +19,15 @@ class NodeAttachment:
 
     Attributes:
         encoded: the network event that announced the join or leave.
-        dropped: the Lamport times of the entries that the leave has removed. They have no
-            tombstones that would reject late copies.
+        dropped: the keys and Lamport times of the entries that a leave has last removed. They have
+            no tombstones that would reject late copies.
     """
 
     time: int
     leaving: bool
     changed: float
     encoded: bytes
-    dropped: frozenset[int] = frozenset()
+    dropped: frozenset[tuple[str, int]] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,10 +71,10 @@ class NodeRecord:
         attachment = self.attachments.get(network)
         return attachment is not None and not attachment.leaving
 
-    def has_dropped(self, network: str, time: int) -> bool:
-        """Return whether the node's entry of this Lamport time was removed by its last leave."""
+    def has_dropped(self, network: str, key: str, time: int) -> bool:
+        """Return whether this version of an entry was removed when the node left the network."""
         attachment = self.attachments.get(network)
-        return attachment is not None and time in attachment.dropped
+        return attachment is not None and (key, time) in attachment.dropped
 
 
 class NodeRecords:

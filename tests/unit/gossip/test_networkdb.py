@@ -199,7 +199,10 @@ def test_a_late_copy_of_an_entry_does_not_return_when_its_node_joins_again(db: P
     db.send_events(network_event("n1", 2, joining=False))
     db.send_events(table_event("n1", 5), table_event("n1", 8, key="early"))
     db.send_events(network_event("n1", 3))
+    db.send_events(table_event("n1", 5))
     assert db.visible() == {"early": ("n1", b"v")}
+    db.send_events(table_event("n1", 9))
+    assert "k" in db.visible()
 
 
 # -- nodes that fail, leave and return ----------------------------------------------------------
