@@ -301,6 +301,8 @@ class RunningMember:
             group.create_task(self._report_problems())
             if self._info.manager:
                 group.create_task(self._notify_unseen_nodes())
+            if self._node is None:  # Notices of a restore arrive on the same port as stop orders.
+                await self._briefer.stop_listening()
             with self._restore.listening(self.gossiping.host):
                 await self._changes.until(lambda: self._node)
             await supervise(self._run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))
