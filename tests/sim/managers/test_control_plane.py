@@ -11,7 +11,7 @@ from functools import partial
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from support.control_plane import daemon_faults, rules, scenario
+from support.control_plane import daemon_faults, disks, rules, scenario
 from support.harness import seeds
 from support.lab.releases import PROJECT, Release
 
@@ -25,6 +25,11 @@ from manager.process.watchdog import Watchdog
 )
 def test_the_control_plane_survives_stalls(block):
     seeds.run(scenario.simulate, block, "JOINT=1")
+
+
+@pytest.mark.long
+def test_a_leader_lasts_on_slow_disks():
+    seeds.run(partial(scenario.simulate, course=disks.slow_disks), range(16, 22))
 
 
 @pytest.mark.long

@@ -3,7 +3,7 @@
 import random
 from functools import partial
 
-from support.control_plane import daemon_faults, faults, rules
+from support.control_plane import daemon_faults, disks, faults, rules
 from support.control_plane.rules import NETWORK
 from support.control_plane.world import simulated_world
 from swarm.model import TaskState
@@ -41,23 +41,6 @@ def several_faults(world):
         world.after(start, world.create, world.rng.choice(world.managers).host, f"during{number}")
         end = max(end, start + fault.slow + fault.stuck)
     world.run(end)
-
-
-def slow_disks(world):
-    """All disks are slow, so no other manager would do better."""
-    longest, term = world.rng.choice((300, 900, 1500, 3000)), world.leader().core.term
-    world.journal.info("SLOW DISKS", milliseconds=longest)
-    world.checker.counts["fault slow disks"] += 1
-    usual = world.leader().disk_ms
-    for manager in world.managers:
-        manager.disk_ms = longest // 2, longest
-    for name in ("first", "second"):
-        world.create(world.rng.choice(world.managers).host, name)
-        world.require_within(60, partial(_is_scheduled, world, name), rules.ENDLESS_ELECTIONS)
-    for manager in world.managers:
-        assert manager.core.term - term <= rules.MAX_ELECTIONS, rules.ENDLESS_ELECTIONS
-        manager.disk_ms = usual
-    world.run(longest / 1000)
 
 
 def stuck_disk_of_leader(world):
@@ -133,7 +116,7 @@ COURSES = {
     stopped_daemon: 5,
     one_fault: 24,
     several_faults: 4,
-    slow_disks: 2,
+    disks.slow_disks: 2,
     stuck_disk_of_leader: 1,
     stuck_loop_of_leader: 1,
     stall_while_scheduling: 3,
