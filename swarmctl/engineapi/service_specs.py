@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.convert import to_json
+from swarm.docker.jobs import job_size
 from swarm.specs import DEFAULT_MONITOR, DEFAULT_RESTART_DELAY
 
 
@@ -36,6 +37,21 @@ def drop_default_update(spec: specs_pb2.ServiceSpec) -> None:
     is_job = spec.HasField("replicated_job") or spec.HasField("global_job")
     if is_job and spec.update == with_defaults(specs_pb2.ServiceSpec()).update:
         spec.ClearField("update")
+
+
+def mode_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
+    """Return warnings about the settings that are of no use in a service's mode."""
+    mode = spec.WhichOneof("mode") or ""
+    size = job_size(spec)
+    warnings = []
+    if size.completions and not size.concurrent:
+        warnings.append("the job starts no task, because MaxConcurrent is 0")
+    if mode.startswith("global") and spec.task.placement.preferences:
+        warnings.append("--placement-pref has no effect on a global service")
+    default = with_defaults(specs_pb2.ServiceSpec()).rollback
+    if mode.endswith("job") and with_defaults(spec).rollback != default:
+        warnings.append("--rollback-* has no effect on a job, which has no rolling updates")
+    return warnings
 
 
 def restore_unchanged(spec: specs_pb2.ServiceSpec, stored: specs_pb2.ServiceSpec) -> bool:

@@ -23,7 +23,12 @@ from swarmctl.engineapi.networks import resolve_targets
 from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings
 from swarmctl.engineapi.request import Call, labels_of, read_spec
 from swarmctl.engineapi.responses import Response, answer, answer_list
-from swarmctl.engineapi.service_specs import drop_default_update, restore_unchanged, with_defaults
+from swarmctl.engineapi.service_specs import (
+    drop_default_update,
+    mode_warnings,
+    restore_unchanged,
+    with_defaults,
+)
 from swarmctl.engineapi.sticky import is_deployment, protect_data, unstick_warnings
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
@@ -88,7 +93,7 @@ async def create(call: Call) -> Response:
             stem, {service.spec.annotations.name for service in similar}
         )
     await resolve_targets(call, spec.task.networks)
-    warnings += _job_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
+    warnings += mode_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec)
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
@@ -115,7 +120,7 @@ async def update(call: Call) -> Response:
         # "service scale" sets only the completions, and no docker command changes the concurrency.
         job = spec.replicated_job
         job.max_concurrent = job.max_concurrent or job.total_completions
-    warnings += _job_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
+    warnings += mode_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec, service.spec)
     if is_deployment(call, spec):
         warnings += _resume_warnings(service.spec, spec)
@@ -181,12 +186,6 @@ async def inspect_task(call: Call) -> Response:
     listed = await call.daemon.list("task", id_prefixes=[task.id], as_docker=True)
     shown = next((other for other in listed if other.id == task.id), task)
     return answer(to_json(_with_completion(shown)))
-
-
-def _job_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
-    size = job_size(spec)
-    is_stalled = size.completions and not size.concurrent
-    return ["the job starts no task, because MaxConcurrent is 0"] if is_stalled else []
 
 
 def _swap_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:

@@ -1,7 +1,10 @@
 """Keys that the API does not know are reported."""
 
+import pytest
+
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarmctl.engineapi.request import MAX_WARNINGS, read_spec, warn_of_other_keys
+from swarmctl.engineapi.service_specs import mode_warnings, with_defaults
 
 
 def test_an_unknown_key_with_a_value_is_reported():
@@ -21,3 +24,24 @@ def test_a_replaced_value_gets_a_warning_but_a_repeated_parameter_does_not():
     assert warnings == [
         'EndpointSpec.Ports.PublishMode has the unknown value "mesh"; "ingress" is used'
     ]
+
+
+@pytest.mark.parametrize(
+    ("mode", "unused"),
+    [
+        ("Replicated", []),
+        ("Global", ["--placement-pref"]),
+        ("ReplicatedJob", ["--rollback-*"]),
+        ("GlobalJob", ["--placement-pref", "--rollback-*"]),
+    ],
+)
+def test_a_setting_that_the_mode_does_not_use_gets_a_warning(mode, unused):
+    placement = {"Preferences": [{"Spread": {"SpreadDescriptor": "node.labels.zone"}}]}
+    task = {"ContainerSpec": {"Image": "a"}, "Placement": placement}
+    body = {"Mode": {mode: {}}, "TaskTemplate": task, "RollbackConfig": {"Parallelism": 2}}
+    spec, _ = read_spec(ServiceSpec, body)
+    assert [warning.split()[0] for warning in mode_warnings(spec)] == unused
+
+
+def test_the_defaults_that_docker_sends_back_get_no_warning():
+    assert mode_warnings(with_defaults(ServiceSpec(global_job={}))) == []
