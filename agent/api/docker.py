@@ -63,6 +63,8 @@ class DockerSocket:
         self._command += ["--daemon", str(options.run_dir / DAEMON_SOCKET)]
         for path in engines:
             self._command += ["--engine", str(path)]
+        if options.api_name and not options.api_addr:
+            log.warning("api.name.ignored", reason="api-name has no effect without api-addr")
         for name in options.api_name:
             self._command += ["--name", name]
         self._command += ["--log-level", options.log_level]

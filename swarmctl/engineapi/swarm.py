@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable
 from typing import Any, Final
 
 import structlog
@@ -36,6 +36,8 @@ _INIT_KEYS: Final = (
 
 _UNLOCK_STATUSES: Final = {NOT_LOCKED: 409, WRONG_UNLOCK_KEY: 401}
 _NAME: Final = "default"
+_DEFAULT_SUBNET_SIZE: Final = 24
+"""The size that clients send even if the user gave none."""
 
 log = structlog.get_logger(component="engineapi")
 
@@ -60,13 +62,13 @@ async def init(call: Call) -> Response:
     if orchestration.get("taskhistoryretentionlimit") is None:
         spec.ClearField("orchestration")  # otherwise it would mean a limit of 0
     pools = values.get("defaultaddrpool") or []
+    subnet_size = values.get("subnetsize") or 0
     request = _build(
         local_pb2.InitRequest,
         **_addresses(values),
         data_path_port=values.get("datapathport") or 0,
         default_addr_pools=pools,
-        # Clients send the default size even without a pool.
-        default_addr_pool_mask_length=values.get("subnetsize") or 0 if pools else 0,
+        default_addr_pool_mask_length=subnet_size if pools else 0,
         cert_expiry_ns=spec.ca_config.node_cert_expiry.ToNanoseconds(),
         dispatcher_heartbeat_ns=spec.dispatcher.heartbeat_period.ToNanoseconds(),
         task_history_limit=spec.orchestration.task_history_retention_limit,
@@ -77,20 +79,21 @@ async def init(call: Call) -> Response:
         max_snapshots=spec.raft.keep_old_snapshots,
     )
     response = await call.daemon.local("Init", request, limit=JOIN_TIMEOUT)
-    _log_ineffective(spec)
-    for warning in response.warnings:
-        log.warning("swarm.setting.ignored", detail=warning)
+    warnings = list(response.warnings)
+    if not pools and subnet_size not in (0, _DEFAULT_SUBNET_SIZE):  # any JSON value
+        warnings.append("SubnetSize has no effect without DefaultAddrPool")
+    _log_ineffective(spec, warnings)
     if force:
         await _await_manager(call)
     return answer(response.node_id)
 
 
-def _log_ineffective(spec: specs_pb2.ClusterSpec) -> None:
-    """Log the Raft settings that have no effect.
+def _log_ineffective(spec: specs_pb2.ClusterSpec, others: Iterable[str]) -> None:
+    """Log the Raft settings that have no effect, and other warnings about a request.
 
-    The response has no field for warnings, but ``docker info`` also shows them.
+    The response has no field for warnings. ``docker info`` also shows those about Raft.
     """
-    for warning in ineffective_settings(to_json(spec.raft)):
+    for warning in (*ineffective_settings(to_json(spec.raft)), *others):
         log.warning("swarm.setting.ignored", detail=warning)
 
 
@@ -151,7 +154,10 @@ async def update(call: Call) -> Response:
             ),
         ),
     )
-    _log_ineffective(spec)
+    warnings = []
+    if call.flag("rotateManagerUnlockKey") and not spec.encryption_config.auto_lock_managers:
+        warnings.append("rotateManagerUnlockKey has no effect, because autolock is off")
+    _log_ineffective(spec, warnings)
     return answer()
 
 

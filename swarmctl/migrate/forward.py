@@ -59,6 +59,8 @@ def migrate(
     if not record.manager:
         bridging.require_no_choice(networks)
     bridging.require_unchanged(networks, plan)
+    if drain and not plan.drains:
+        host.progress.warn("--drain has no effect: this host's migration began without it")
     if not host.is_member(record):
         if record.joined:
             raise PreconditionError(

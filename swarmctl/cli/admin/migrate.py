@@ -21,8 +21,8 @@ from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.process.log import configure
 from swarm.util.text import first_line
 from swarmctl.cli.parsing.groups import Group
-from swarmctl.cli.parsing.options import add_options, flag, option, repeatable
-from swarmctl.cli.printing.output import printable
+from swarmctl.cli.parsing.options import add_options, flag, is_given, option, repeatable
+from swarmctl.cli.printing.output import print_warning, printable
 from swarmctl.migrate import forward, worker
 from swarmctl.migrate.bridging import choice_of
 from swarmctl.migrate.check import (
@@ -183,6 +183,8 @@ def check(
     ask_key = _key_source(key_file)
     networks = choice_of(bridged, routed)
     if docker_dir is not None:
+        for name in filter(is_given, ("engine", "drain", "force")):
+            print_warning(f"--{name} has no effect with --docker-dir, which checks only the files")
         report = check_files(docker_dir, ask_key, networks)
     else:
         _require_root()
