@@ -3,8 +3,8 @@
 The calls still succeed, so the product behaves as usual. Which of them count depends on their paths
 alone, not on how long they take or on the file systems of the test machine.
 
-Files in memory are exempt, and so is code: any instruction may have to be paged in. ``stat`` counts
-only in the state directory, since elsewhere it is used for sockets and programs.
+Sockets and files in memory are exempt, and so is code: any instruction may have to be paged in.
+``stat`` counts only in the state directory, since elsewhere it is used for sockets and programs.
 """
 
 from __future__ import annotations
@@ -60,7 +60,11 @@ def watch_daemon() -> None:
 
     def is_on_disk(path: object) -> bool:
         text = _OTHER_ROOT.sub("", f"{path}/")
-        return is_state(path) or (text[0] == "/" and text != "//" and not text.startswith(exempt))
+        if is_state(path):
+            return True
+        if ".sock" in text:  # The engines of a lab have their sockets outside /run.
+            return False
+        return text[0] == "/" and text != "//" and not text.startswith(exempt)
 
     def audit(event: str, details: tuple) -> None:
         if event in _AUDITED and _must_not_wait() and is_on_disk(details[0]):
