@@ -226,6 +226,7 @@ class StateDirectory:
     def load_learned(self) -> None:
         """Load ``managers``, ``engine`` and ``nat_problem``. Damaged files count as empty."""
         self.managers = self._load_managers()
+        self._has_log_in_etcd = (self.path / RAFT / ETCD_STATE).exists()
         with contextlib.suppress(OSError, SwarmError):
             self.engine = codec.loads(NodeDescription, (self.path / ENGINE_FILE).read_bytes())
         with contextlib.suppress(OSError):
