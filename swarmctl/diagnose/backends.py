@@ -1,4 +1,4 @@
-"""Finds backends and DNS names that are not running tasks."""
+"""Finds backends and DNS names that are not running tasks. This module does no I/O."""
 
 from __future__ import annotations
 
