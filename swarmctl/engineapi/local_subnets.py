@@ -15,6 +15,8 @@ from swarm.docker.address_pools import docker_pools, free_parts
 from swarm.docker.convert import Json, fields
 from swarm.docker.network_copies import ENGINE_DRIVER
 from swarm.util.ip import IPNetwork
+from swarmctl.engineapi.known_networks import known_networks
+from swarmctl.engineapi.objects import network_json
 from swarmctl.engineapi.parameters import set_key
 from swarmctl.engineapi.request import Call
 
@@ -46,7 +48,8 @@ async def choose_ipv6_subnet(call: Call, body: Json) -> None:
     networks = await call.engine.get("/networks") or ()
     local = _subnets(network for network in networks if network["Driver"] != ENGINE_DRIVER)
     default = next(free_parts(pools, local), None)
-    free = next(free_parts(pools, _subnets(networks)), None)
+    swarm = map(network_json, (await known_networks(call)).networks)
+    free = next(free_parts(pools, _subnets([*networks, *swarm])), None)
     if default is None or free is None or default.first == free.first:
         return
     ipam = fields(body).get("ipam") or {}

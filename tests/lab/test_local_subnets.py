@@ -100,6 +100,19 @@ def test_a_local_network_avoids_the_ipv6_subnet_of_an_overlay(hosts: Engines) ->
     local = subnets(hosts, "w1", "local-six", "other-six")
     assert sorted(subnet.version for subnet in local) == [4, 4, 6, 6]
     assert_disjoint(local + subnets(hosts, "m1", "six"))
+    docker(
+        hosts,
+        "m1",
+        "network",
+        "create",
+        "-doverlay",
+        "--ipv6",
+        "--subnet=fd00:5:0:4::/64",
+        "private",
+    )
+    for name in ("one", "two", "three"):
+        docker(hosts, "m1", "network", "create", "--ipv6", name)
+    assert_disjoint(subnets(hosts, "m1", "six", "private", "one", "two", "three"))
 
 
 def test_an_overlap_is_explained_and_its_remedy_works(hosts: Engines) -> None:
