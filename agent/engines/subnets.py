@@ -26,7 +26,7 @@ from agent.engines.local_networks import (
 from agent.engines.plugin import NAME
 from agent.session.wire import SwarmSubnets
 from agent.watched import Changes, Watched
-from swarm.docker.address_pools import Pool, overlapping
+from swarm.docker.address_pools import Pool, overlapping, without
 from swarm.errors import SwarmError
 from swarm.model import Network
 from swarm.reports.overlaps import DOCKER, SubnetOverlap
@@ -149,7 +149,8 @@ class SharedSubnets:
             try:
                 if wanted and not await self._leaves_room(dataplane, wanted):
                     wanted = []
-                await dataplane.reserve_subnets(frozenset(wanted), is_complete=is_complete)
+                parts = without(wanted, [subnet.cidr for subnet in self._of_docker])
+                await dataplane.reserve_subnets(parts, is_complete=is_complete)
                 self._reserved_for = facts
             except SwarmError as error:
                 log.warning("engine.subnets.unreserved", reason=str(error))

@@ -58,6 +58,12 @@ def merged(subnets: Collection[IPNetwork]) -> list[IPNetwork]:
     return [*collapse_addresses(ipv4), *collapse_addresses(ipv6)]
 
 
+def without(subnets: Iterable[IPNetwork], others: Collection[IPNetwork]) -> frozenset[IPNetwork]:
+    """Return the parts of ``subnets`` that lie outside all of ``others``."""
+    pools = (Pool(subnet, subnet.max_prefixlen) for subnet in subnets)
+    return frozenset(part.base for part in free_parts(pools, others))
+
+
 def free_parts(pools: Iterable[Pool], taken: Collection[IPNetwork]) -> Iterator[Pool]:
     """Yield the parts of the pools whose subnets overlap none of ``taken``, in order."""
     for pool in pools:

@@ -4,6 +4,9 @@ Docker's allocator skips every IPv4 subnet that overlaps a route of link scope i
 A *reservation* is such a route, for a type of service that route lookups never match: they compare
 only the three bits that RFC 791 defines. Docker does not check a subnet that the user chooses.
 
+A reservation must not overlap another such route or one of Docker's networks. Of two nested ranges,
+its allocator skips only the inner one.
+
 All functions act on the calling thread's network namespace.
 
 Source: moby ``libnetwork/netutils/utils_linux.go``; Linux ``net/ipv4/fib_trie.c``.

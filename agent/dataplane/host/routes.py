@@ -8,6 +8,7 @@ from agent.dataplane.host.outbound import OutboundAccess
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.kernel.runner import CheckResult
 from agent.dataplane.model import OverlayNetwork
+from swarm.docker.address_pools import without
 from swarm.linux.interface_names import ENGINE_BRIDGE
 from swarm.util.ip import IPNetwork
 
@@ -21,6 +22,8 @@ class HostRoutes:
         self._kernel = kernel
         self._outbound = outbound
         self._known: set[IPNetwork] = set()
+        self._wanted: frozenset[IPNetwork] = frozenset()
+        self._is_complete = False
         self._reserved: frozenset[IPNetwork] = frozenset()
 
     def read(self) -> bool:
@@ -37,14 +40,23 @@ class HostRoutes:
 
         Other reservations are released only if the list ``is_complete``.
         """
-        self._kernel.reserve_subnets(subnets, keep_others=not is_complete)
-        self._reserved = subnets
+        self._wanted = subnets
+        self._is_complete = is_complete
+        self._write_reservations()
 
     def repair(self) -> CheckResult:
-        """Restore the reservations that another program has removed."""
-        if not self._reserved:
+        """Adapt the reservations to the host's routes, and restore any that were removed."""
+        if not self._wanted:
             return CheckResult()
-        return CheckResult(drift=self._kernel.reserve_subnets(self._reserved, keep_others=True))
+        before = self._reserved
+        changes = self._write_reservations()
+        return CheckResult(drift=changes if self._reserved == before else 0)
+
+    def _write_reservations(self) -> int:
+        """Reserve the wanted subnets, except for the host's direct routes."""
+        routes = self._kernel.routes() if self._wanted else ()
+        self._reserved = without(self._wanted, [route.target for route in routes if route.direct])
+        return self._kernel.reserve_subnets(self._reserved, keep_others=not self._is_complete)
 
     def log_hidden(self, network: OverlayNetwork) -> None:
         """Log the host's routes whose addresses a network hides from its containers.

@@ -270,7 +270,7 @@ def test_destroy_leaves_nothing(world: Overlay, network: Any) -> None:
 def test_reservations_last_until_they_are_released_and_divert_no_packet(world: Overlay) -> None:
     one, _ = world.pair(planes=1)
     first, second = map(ipaddress.ip_network, ("172.19.0.0/16", "10.0.1.0/24"))
-    one.sh("ip route add 172.16.0.0/12 dev lo")
+    one.sh("ip route add 172.16.0.0/12 via 198.51.100.1 dev lo onlink")
 
     def reserved() -> set[str]:
         routes = one.sh("ip route show type throw scope link").splitlines()
@@ -294,6 +294,9 @@ def test_reservations_last_until_they_are_released_and_divert_no_packet(world: O
     assert reserved() == {str(first), str(second)}
     one.plane.reserve_subnets(frozenset({second}))
     assert reserved() == {str(second)}
+    one.sh("ip route add 10.0.1.0/25 dev lo")
+    one.plane.check()
+    assert reserved() == {"10.0.1.128/25"}
     one.restart()
     one.plane.destroy()
     assert reserved() == set()

@@ -78,6 +78,12 @@ async def test_only_subnets_in_the_engines_pools_are_reserved(host: Host) -> Non
     assert host.reserved == set(cidrs("10.0.0.0/23"))
 
 
+async def test_reservations_leave_out_the_engines_own_networks(host: Host) -> None:
+    host.subnets.set_swarm(SwarmSubnets(cidrs("172.20.0.0/14 172.25.3.0/24")))
+    await host.has_docker(inner="172.21.0.0/16", outer="172.25.0.0/16")
+    assert host.reserved == set(cidrs("172.20.0.0/16 172.22.0.0/15"))
+
+
 async def test_nothing_is_released_before_a_manager_has_listed_the_subnets(host: Host) -> None:
     host.reserved = set(cidrs("172.20.0.0/16"))
     host.known = [overlay("app", "172.19.0.0/16")]
