@@ -82,6 +82,8 @@ class LocalNetworks:
         self._announcements = Announcements()
         self._own_entries: dict[str, OwnEntries] = {}
         self.updates = RetryLoop("remote endpoints", "remote.failed", REMOTE_RETRY, eager=True)
+        self._removals = RetryLoop("unused networks", "network.removal.failed", REMOTE_RETRY)
+        self._unremoved: set[str] = set()
         self._unrestored: dict[str, str] = {}  # the reasons, by network id
         self.policy = Policies(session, dataplane, files.policies)
         self.service_names = ServiceNames(session, names, files.service_names)
@@ -101,6 +103,7 @@ class LocalNetworks:
             if network_id not in self._dataplane.intact_networks:
                 yield f"network {self.by_id[network_id].name} could not be restored: {reason}"
         yield self.ingress.error
+        yield self._removals.error
         for part in (self.mesh, self.balancer, self.policy, self._routes, self.exchange, self):
             yield part.updates.error
 
@@ -108,6 +111,7 @@ class LocalNetworks:
         """Pass remote endpoints and routes on to the data plane until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._routes.run())
+            group.create_task(self._removals.run(self._retry_removals))
             group.create_task(self.exchange.updates.run(self.exchange.check_absent_nodes))
             await self.updates.run(self._update_all_remote)
 
@@ -228,7 +232,16 @@ class LocalNetworks:
             await self._dataplane.remove_network(network.id)
             log.info("network.removed", network=network.id)
         except SwarmError as error:
-            log.warning("network.removal.failed", network=network.id, reason=str(error))
+            self._unremoved.add(network.id)
+            self._removals.failed(error, network=network.id)
+
+    async def _retry_removals(self) -> None:
+        """Remove the routers that the kernel has refused to remove, unless they are in use."""
+        for network_id in sorted(self._unremoved):
+            async with self._locks.setdefault(network_id, asyncio.Lock()):
+                if network_id not in self.by_id:
+                    await self._dataplane.remove_network(network_id)
+                self._unremoved.discard(network_id)
 
     async def update_remote(self, network: LocalNetwork) -> None:
         """Pass changed remote endpoints on to the data plane.

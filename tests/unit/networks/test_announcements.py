@@ -22,6 +22,7 @@ from support.waiting import until
 from agent.gossip import ChangeKind, MemberState
 from agent.gossip.records import EndpointRecord
 from agent.networks import Stage, adopted, exchange
+from swarm.errors import HostError
 from swarm.model import NetworkAttachment, Task, TaskState, TaskStatus
 
 NETNS = request().netns
@@ -306,3 +307,17 @@ async def test_a_node_that_stops_again_right_after_its_return_stays_a_fallback(w
         assert rows["k"].is_fallback
         world.gossip.states["other"] = MemberState.ALIVE
         await until(lambda: not rows["k"].is_fallback)
+
+
+async def test_a_router_whose_removal_fails_does_not_keep_its_backends(world):
+    async with world.start() as networks:
+        endpoint_id = await serving(networks)
+        remove = world.dataplane.remove_network
+
+        async def refuse_once(_):
+            world.dataplane.remove_network = remove
+            raise HostError("busy")
+
+        world.dataplane.remove_network = refuse_once
+        await networks.detach(endpoint_id)
+        await until(lambda: not world.dataplane.networks and not networks.error)
