@@ -78,7 +78,7 @@ def test_a_seed_gives_the_same_run_in_every_process():
 from support.control_plane import daemon_faults, scenario
 for course in scenario.several_faults, daemon_faults.troubled_daemons:
     world = scenario.simulate(1, course)
-    print(world.clock.steps, world.checker.committed, world.gossip.traffic)
+    print(world.clock.steps, len(world.checker.committed), *world.rules.tasks, world.gossip.traffic)
 """
     first, second = (run_script([sys.executable], script, PYTHONHASHSEED=each) for each in "12")
     assert first == second

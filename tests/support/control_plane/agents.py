@@ -1,6 +1,7 @@
 """Runs the product's daemon on a simulated host."""
 
 import json
+import math
 import signal
 
 from agent.config import Options
@@ -21,6 +22,7 @@ class Agent:
     Attributes:
         gossips_like_docker: it follows memberlist's rules, and forgets a dead node's entries.
         started_at, exited_at: when its process last started and ended, by the world's clock.
+        interrupted_at: when it last ended too early to withdraw what an earlier one had announced.
         member, names, gossip, keeper: parts of that process, which register themselves here.
         keeper_process: the last keeper that a daemon has left behind.
         order_port: the socket for stop orders that a daemon or a keeper has last opened.
@@ -43,6 +45,7 @@ class Agent:
         self.member = self.names = self.gossip = self.keeper = self.keeper_process = None
         self.order_port = None
         self.started_at = self.exited_at = 0
+        self.interrupted_at = -math.inf
 
     def join(self):
         """Write the files that ``swarm join`` would."""
@@ -96,6 +99,8 @@ class Agent:
         self.host.engine.driver_closed()
         if self.gossip is not None:
             self.gossip.member.up = False
+            if self.exited_at - self.gossip.started_at < 1000 * rules.WITHDRAWAL:
+                self.interrupted_at = self.exited_at
         if self.keeper is not None:
             self.keeper.leave()
         self.member = self.names = None
@@ -103,6 +108,10 @@ class Agent:
     @property
     def has_order_port(self):
         return self.order_port is not None and not self.order_port.thread.is_dead
+
+    @property
+    def is_gossiping(self):
+        return self.gossip is not None and self.gossip.member.up
 
     @property
     def _running(self):

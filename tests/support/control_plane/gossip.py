@@ -66,6 +66,7 @@ class GossipService(Gossip):
 
     Attributes:
         member: the simulation's record of the member, or None before it runs.
+        started_at: when it began to run, by the world's clock.
     """
 
     def __init__(self, config, *, on_change, **_):
@@ -74,7 +75,7 @@ class GossipService(Gossip):
         self._config = config
         self.changed = on_change
         self.members_changed, self._ready = asyncio.Event(), asyncio.Event()
-        self.member = None
+        self.member = self.started_at = None
         self._member_changes = 0
         self._is_due = False
 
@@ -90,7 +91,7 @@ class GossipService(Gossip):
             incarnation=config.incarnation,
             prepare=behave_like_an_engine if is_engine else None,
         )
-        self._node = self.member.node
+        self._node, self.started_at = self.member.node, self._agent.host.clock.now
         self._ready.set()
         try:
             await asyncio.Future()

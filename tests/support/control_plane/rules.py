@@ -29,6 +29,8 @@ EXIT = 30
 """From the exit of a task until the managers know of it, while the kernel hangs."""
 STOP = 35
 """From SIGTERM until the daemon has exited, whatever hangs."""
+WITHDRAWAL = 1
+"""From the start of gossip until a daemon has withdrawn the outdated entries of its last run."""
 DETECTION = 30
 """From the exit of a daemon until gossip has told all nodes."""
 QUIET = 7
@@ -231,9 +233,15 @@ class Rules:
     def _is_withdrawn(self, task):
         """Return whether a task had ended or been replaced before its daemon last started.
 
-        That daemon has never had a reason to announce it. Nor has one that is long gone.
+        That daemon has never had a reason to announce it. Nor has one that is long gone. But
+        one that dies before it can withdraw the task seems to confirm it, until gossip notices.
         """
         agent = self._world.hosts[task.node_id].agent
+        if (
+            self._world.clock.now < agent.interrupted_at + 1000 * DETECTION
+            and not agent.is_gossiping
+        ):
+            return False
         ended_at = self._containers[task.id].ended_at
         obsolete_at = min(ended_at, self._unwanted_at.get(task.id, math.inf))
         is_long_gone = not agent.up and self._world.clock.now > agent.exited_at + 1000 * DETECTION
