@@ -1,8 +1,8 @@
 """Throughput and latency of an encrypted overlay, compared with Docker and a manual setup.
 
-Where this kernel has no ESP, it runs in an emulated machine under Debian's stock kernel. Only the
-ratios are meaningful there. Rates are per elapsed second, because the kernel may leave some of the
-encryption to other threads.
+Where this kernel has no ESP, it runs in an emulated machine under Debian's stock kernel. Its clock
+counts instructions, so only the ratios are meaningful there. Rates are per elapsed second,
+because the kernel may leave some of the encryption to other threads.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from agent.dataplane import IpsecKey
 from agent.dataplane.drivers import esp_socket
 from bench import by_hand, exchanges, traffic
 from bench.exchanges import Route
-from bench.ipvs import run_emulated
+from bench.ipvs import run_emulated, use_aes_instructions
 from bench.rounds import alternate, compare
 from bench.table import Row, SkippedError, progress
 from swarm.errors import HostError
@@ -187,6 +187,7 @@ def main() -> None:
     from kernel.test_engine import prepare_kernel
 
     prepare_kernel()
+    use_aes_instructions()
     Child.spawn = staticmethod(Forked)  # type: ignore[assignment]  # starting Python anew takes seconds here
     exchanges.ROUND_TRIPS, exchanges.BULK = 20, 1 << 18
     rows = measure(Path("/tmp/bench"))

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -59,6 +60,7 @@ GOALS = {
     MESH_OTHER: (0.65, 0.65, 0.6),
 }
 """Against Docker: round trips, bulk data and new connections."""
+SEALED_GOALS = (1.0, 1.0, 0.75)
 COMPARISONS = (
     (FAST, DOCKER),
     (ORDINARY, DOCKER),
@@ -80,7 +82,7 @@ CABLES = {
 
 
 def run() -> Sequence[Row]:
-    """Measure with offloads, then without."""
+    """Measure with offloads, then without, and then with sealed routers."""
     if missing := engine.missing_programs():
         raise SkippedError(f"needs {', '.join(missing)}")
     lab = Lab(f"bfast{os.getpid() % 10_000_000}")
@@ -100,7 +102,28 @@ def run() -> Sequence[Row]:
         del routes[TWO][BY_HAND]  # its offloads stay on
         for host in CABLES:
             conversations.set_offloads(str(lab.state.netns(host)), CABLE, on=False)
-        return [*rows, *_traffic(f"{TWO}, no offloads", routes[TWO], GOALS[TWO])]
+        rows += _traffic(f"{TWO}, no offloads", routes[TWO], GOALS[TWO])
+        for host in CABLES:
+            conversations.set_offloads(str(lab.state.netns(host)), CABLE, on=True)
+        _seal(lab, NODES[FAST])
+        pair = {name: routes[TWO][name] for name in (FAST, DOCKER)}
+        return [*rows, *_traffic(f"{TWO}, sealed routers", pair, SEALED_GOALS)]
+
+
+def _seal(lab: Lab, hosts: Sequence[str]) -> None:
+    """Move the data path addresses to interfaces that are not Ethernet, as those of a VPN are.
+
+    The packets still travel through the cable, so no VPN's own work is measured.
+    """
+    for host in hosts:
+        address = CABLES[host]
+        script = (
+            f"ip tuntap add vpn mode tun; ip link set vpn up; ip addr add {address}/32 dev vpn;"
+            f" ip addr del {address}/24 dev {CABLE}; ip route add 203.0.113.0/24 dev {CABLE}"
+        )
+        lab.run(host, "sh", "-ec", script).check_returncode()
+        uplinks = partial(lab.run, host, "ip", "-brief", "link", "show", "type", "veth")
+        eventually(uplinks, lambda shown: not re.search(r"(?m)^fp\S+ +UP", shown.stdout))
 
 
 def _ours(lab: Lab, stack: ExitStack, folder: Path) -> Routes:

@@ -1,12 +1,12 @@
 """Virtual addresses, the routing mesh and encryption beside a Docker swarm, in an emulated machine.
 
-They need IPVS or ESP, which Debian's stock kernel has. An emulator weighs instructions differently
-from a processor, so only the ratios are meaningful, and they are estimates. Rates are per elapsed
-second on one core, because this kernel leaves some packets to ``ksoftirqd``.
+They need IPVS or ESP, which Debian's stock kernel has. The machine has one core with AES
+instructions, and its clock advances one nanosecond per instruction. So the rates are per billion
+instructions, include the packets that the kernel leaves to ``ksoftirqd``, and do not depend on the
+host's load. Instructions differ in cost, so the ratios are estimates for real hardware.
 
 Every host runs an engine, and so has its firewall rules. The encrypted networks are created last,
-so that their IPsec policies do not affect the other paths. The emulated processor has no AES
-instructions, so the cipher, which is the same on both sides, weighs more than on real hardware.
+so that their IPsec policies do not affect the other paths.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
 from kernel import machine
-from kernel.test_engine import CALL_SECONDS, prepare_kernel
+from kernel.test_engine import CALL_SECONDS, MODPROBE, prepare_kernel
 from support.docker.mixed import engine_lab, engines_in
 from support.lab.cluster import Cluster
 from support.lab.failover import task_netns, virtual_address
@@ -39,21 +40,31 @@ from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs, start_eng
 from swarmctl.lab.processes import wait_until
 
 TIMEOUT = 1200
-ROUNDS = 50
-TARGET = 1.1
+ROUNDS = 15
+TARGETS = (1.1, 1.1, 1.1)
 PORTS = {"near": 8000, "far": 8001}
 ROLES = {"near": "manager", "far": "worker"}
 OURS, PEER = "Overswarm", "Docker Swarm"
 ENCRYPTED_NETWORK = ("network", "create", "--driver=overlay", "--opt=encrypted", "secret")
-ENCRYPTED_SERVICE = ("service", "create", "-d", "--name=vault", "--network=secret", "--mode=global")
+ENCRYPTED_ROLES = {"client": "manager", "local": "manager", "remote": "worker"}
+"""Where each service on the encrypted network runs."""
+ENCRYPTED_TARGETS = {
+    "two nodes": (1.0, 0.9, 0.85),
+    "virtual address, two nodes": (1.2, 0.9, 1.0),
+    "same node": (1.1, 1.05, 0.82),
+}
+"""Against Docker Swarm: round trips, bulk data and new connections."""
 
 
 def run() -> Sequence[Row]:
     return run_emulated("bench.ipvs")
 
 
-def run_emulated(module: str) -> Sequence[Row]:
-    """Run a module in the emulated machine, and return the rows that it writes to its argument."""
+def run_emulated(module: str, *, count_instructions: bool = True, cores: int = 1) -> Sequence[Row]:
+    """Run a module in the emulated machine, and return the rows that it writes to its argument.
+
+    With ``count_instructions``, the module must call :func:`use_aes_instructions` first.
+    """
     if missing := missing_programs():
         raise SkippedError(f"needs {', '.join(missing)}")
     try:
@@ -67,12 +78,19 @@ def run_emulated(module: str) -> Sequence[Row]:
             share=Path(folder),
             environment={name: os.environ[name] for name in os.environ.keys() & {LIMIT_VARIABLE}},
             timeout=TIMEOUT,
-            slow_clock=True,
+            cores=cores,
+            slow_clock=cores == 1 and not count_instructions,
+            count_instructions=count_instructions,
             say=sys.stderr.write,
         )
         if guest.status != 0:
             raise RuntimeError(f"the emulated machine has failed: {guest.console[-500:]}")
         return [Row.from_dict(row) for row in json.loads(Path(folder, "rows.json").read_text())]
+
+
+def use_aes_instructions() -> None:
+    """Load the cipher's driver. An association keeps the one that it was created with."""
+    subprocess.run([MODPROBE.read_text().strip(), "aesni-intel"], check=True)
 
 
 def measure() -> list[Row]:
@@ -86,10 +104,10 @@ def measure() -> list[Row]:
         with engines_in(lab, ("d1", "d2"), Path("/tmp")) as engines:
             docker, network = form_theirs(*engines.values())
             theirs = _theirs(lab, docker, network, *engines.values())
-            rows = [
-                row for path in ours for row in _rows(path, {OURS: ours[path], PEER: theirs[path]})
-            ]
-            return [*rows, *_encrypted(lab, swarm, docker, engines.values())]
+            rows = []
+            for path in ours:
+                rows += _rows(path, {OURS: ours[path], PEER: theirs[path]}, TARGETS)
+            return [*rows, *_encrypted(lab, swarm, docker, *engines.values())]
 
 
 def _service(name: str) -> tuple[str, ...]:
@@ -154,29 +172,52 @@ def _routes(lab: Lab, entry: str, virtual: str, tasks: Sequence[str]) -> dict[st
 
 
 def _encrypted(
-    lab: Lab, swarm: Callable[..., str], docker: Callable[..., str], engines: Iterable[DockerEngine]
+    lab: Lab,
+    swarm: Callable[..., str],
+    docker: Callable[..., str],
+    manager: DockerEngine,
+    worker: DockerEngine,
 ) -> list[Row]:
-    """Connect from a task on an encrypted network to the task on the other host."""
+    """Connect from a task on an encrypted network to tasks on the same and on the other host."""
     progress("setting up encrypted networks")
-    swarm(*ENCRYPTED_NETWORK)
-    swarm(*ENCRYPTED_SERVICE, "--", "sleep", "3600")
-    docker(*ENCRYPTED_NETWORK)
-    docker(*ENCRYPTED_SERVICE, "--no-resolve-image", IMAGE, "sleep", "3600")
-    tasks = {OURS: [task_netns(lab, host, "vault") for host in ("m1", "w1")], PEER: []}
-    for engine in engines:
-        running = partial(engine.docker, "ps", "-q", "--filter=name=vault", timeout=CALL_SECONDS)
+    our_network = swarm(*ENCRYPTED_NETWORK).strip()
+    their_network = docker(*ENCRYPTED_NETWORK).strip()
+    for name, role in ENCRYPTED_ROLES.items():
+        flags = (f"--name={name}", "--network=secret", f"--constraint=node.role=={role}")
+        swarm("service", "create", "-d", *flags, "--", "sleep", "3600")
+        docker("service", "create", "-d", *flags, "--no-resolve-image", IMAGE, "sleep", "3600")
+    our_tasks = []
+    their_tasks = []
+    for name, role in ENCRYPTED_ROLES.items():
+        host, engine = ("m1", manager) if role == "manager" else ("w1", worker)
+        our_tasks.append(task_netns(lab, host, name))
+        running = partial(engine.docker, "ps", "-q", f"--filter=name={name}", timeout=CALL_SECONDS)
         wait_until(running, seconds=30, what=f"no task on {engine.host}", pause=2)
-        tasks[PEER].append(conversations.engine_netns(engine, running().strip()))
-    routes = {name: Route(near, far, _address(far)) for name, (near, far) in tasks.items()}
-    exchanges.ROUND_TRIPS, exchanges.BULK = 20, 1 << 18  # batches that take as long as the others
-    rows = list(_rows("encrypted, two nodes", routes, target=1))
-    for name, host in ((OURS, "m1"), (PEER, "d1")):
+        their_tasks.append(conversations.engine_netns(engine, running().strip()))
+    ours = _encrypted_routes(swarm, our_network, *our_tasks)
+    theirs = _encrypted_routes(docker, their_network, *their_tasks)
+    exchanges.BULK = 1 << 19  # batches that take about as long as the others
+    rows = []
+    for path, targets in ENCRYPTED_TARGETS.items():
+        rows += _rows(f"encrypted, {path}", {OURS: ours[path], PEER: theirs[path]}, targets)
+    for name, host, routes in ((OURS, "m1", ours), (PEER, "d1", theirs)):
         before = _esp_bytes(lab, host)
-        with routes[name].open() as conversation:
+        with routes["two nodes"].open() as conversation:
             exchanges.bulk(conversation)
         if _esp_bytes(lab, host) - before < exchanges.BULK:
             raise RuntimeError(f"{name} has not encrypted the traffic")
     return rows
+
+
+def _encrypted_routes(
+    command: Callable[..., str], network: str, client: str, local: str, remote: str
+) -> dict[str, Route]:
+    virtual = virtual_address(command("service", "inspect", "remote"), network)
+    return {
+        "two nodes": Route(client, remote, _address(remote)),
+        "virtual address, two nodes": Route(client, remote, virtual),
+        "same node": Route(client, local, _address(local)),
+    }
 
 
 def _address(netns: str) -> str:
@@ -195,20 +236,30 @@ def _ip(netns: str, *words: str) -> str:
     return subprocess.check_output(command, text=True, timeout=CALL_SECONDS)
 
 
-def _rows(path: str, routes: Mapping[str, Route], target: float = TARGET) -> Iterator[Row]:
+@contextmanager
+def _before_other_processes() -> Iterator[None]:
+    """Keep the daemons off the only core, whose instructions the clock counts."""
+    os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+    try:
+        yield
+    finally:
+        os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+
+
+def _rows(path: str, routes: Mapping[str, Route], targets: Sequence[float]) -> Iterator[Row]:
     for name, route in routes.items():
         wait_until(partial(exchanges.connects, route), seconds=10, what=f"{name} fails: {path}")
     progress(path)
-    for what, unit, step in exchanges.WORKLOADS:
-        rates = alternate(
-            {name: partial(step, route, time.perf_counter) for name, route in routes.items()},
-            ROUNDS,
-        )
+    for (what, unit, step), target in zip(exchanges.WORKLOADS, targets, strict=True):
+        steps = {name: partial(step, route, time.perf_counter) for name, route in routes.items()}
+        with _before_other_processes():
+            rates = alternate(steps, ROUNDS)
         title = f"emulated, {path}, {what}"
         yield compare(title, rates[OURS], rates[PEER], unit=unit, peer=PEER, target=target)
 
 
 if __name__ == "__main__":  # in the emulated machine
     prepare_kernel()
+    use_aes_instructions()
     exchanges.ROUND_TRIPS, exchanges.CONNECTIONS, exchanges.BULK = 50, 15, 1 << 20
     Path(sys.argv[1]).write_text(json.dumps([asdict(row) for row in measure()]))

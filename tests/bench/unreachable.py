@@ -45,7 +45,7 @@ class Service(NamedTuple):
 
 
 def run() -> Sequence[Row]:
-    return run_emulated("bench.unreachable")
+    return run_emulated("bench.unreachable", count_instructions=False)
 
 
 def measure() -> Iterator[Row]:

@@ -172,6 +172,7 @@ def run(
     timeout: float = 600,
     cores: int = 1,
     slow_clock: bool = False,
+    count_instructions: bool = False,
     say: Callable[[str], None] | None = None,
 ) -> Result:
     """Boot, run a command in the checkout, and power off.
@@ -186,6 +187,9 @@ def run(
             busy loop.
         slow_clock: only with one core. In real time, the timers of a few idle daemons can take
             nearly all of it.
+        count_instructions: only with one core, and instead of ``slow_clock``. The guest's clock
+            advances one nanosecond per instruction, whatever the host's load, and its processor
+            has AES instructions.
         say: called with what the command prints, while it does.
     """
     for package in PACKAGES:  # the guest cannot write them, and compiles slowly
@@ -204,11 +208,12 @@ def run(
     text = _RUN.format(environment=exports, directory=ROOT, command=shlex.join(command))
     (share / "run.sh").write_text(text, encoding="utf-8")
     console = share / "console"
+    processor = ("Westmere", "-icount", "shift=0") if count_instructions else ("Nehalem",)
     arguments = [
         *("qemu-system-x86_64", "-nodefaults", "-no-reboot"),
         *("-display", "none", "-monitor", "none"),
         # Not KVM: where tests run, its device is often there and does not work.
-        *("-accel", f"tcg,thread={'multi' if cores > 1 else 'single'}", "-cpu", "Nehalem"),
+        *("-accel", f"tcg,thread={'multi' if cores > 1 else 'single'}", "-cpu", *processor),
         *("-smp", str(cores), "-m", str(MEMORY)),
         *("-serial", f"file:{console}", "-initrd", str(share / "initramfs")),
         *("-kernel", str(next((cache / "root/boot").glob("vmlinuz-*")))),
