@@ -11,7 +11,7 @@ from typing import Final
 
 from agent.dataplane.names import DEVICE_GROUP, ENCRYPTED_SOURCE_PORTS, IPSEC_REQID, IPSEC_TABLE
 from agent.dataplane.plan.firewall import build_table
-from agent.dataplane.plan.matches import ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI
+from agent.dataplane.plan.matches import HAS_VNI, ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_SPI, PROBE_VNI, VXLAN_FLAGS
 from agent.nft.table import Chain
@@ -43,13 +43,13 @@ def ipsec_tables(
     drop_plain_text = (f"{vxlan} counter drop", *_icmp_jumps(port))
     # Packets that are about to be encrypted still look like VXLAN in the postrouting hook.
     # The host's own IPsec is no substitute for ours, because it may end at a gateway.
-    sent = (f"{vxlan} ipsec out reqid {IPSEC_REQID} accept", *drop_plain_text)
+    sent = (f"{HAS_VNI} udp dport {port} ipsec out reqid {IPSEC_REQID} accept", *drop_plain_text)
     # Another host's packet must not get encrypted here, and a decrypted one must not travel on.
     forwarded = [f"{vxlan} counter drop"]
     forwarded += [f"{decrypted} counter drop" for decrypted in _DECRYPTED]
     chains = {
         **_icmp_chains(),
-        "input": _input_chain(port, translated=translated),
+        **_input_chains(port, translated=translated),
         "forward": Chain("forward priority -300", tuple(forwarded)),
         "output": Chain("postrouting priority 300", sent),
     }
@@ -76,22 +76,32 @@ def encrypted_vni(vni: int) -> Iterator[SetElement]:
 
 def _encrypted_vxlan(port: int) -> str:
     """Return a match for VXLAN packets that have the I flag and an encrypted network's VNI."""
-    return f"udp dport {port} @th,68,1 1 {VNI} @vnis"
+    return f"{HAS_VNI} udp dport {port} {VNI} @vnis"
 
 
-def _input_chain(port: int, *, translated: bool) -> Chain:
-    """Return the chain that accepts an encrypted network's packets only after decryption."""
-    vxlan = _encrypted_vxlan(port)
+def _input_chains(port: int, *, translated: bool) -> dict[str, Chain]:
+    """Return the chains that accept an encrypted network's packets only after decryption.
+
+    Compatibility with 0.7 and earlier: their chain has priority -300. Ours comes after it, so that
+    a packet that passes while one replaces the other meets at least one of them.
+    """
     accept = "udp checksum set 0 accept" if translated else "accept"
-    rules = [f"{vxlan} {decrypted} {accept}" for decrypted in _DECRYPTED]
-    rules.append(f"{vxlan} counter drop")
+    from_encrypted_port = f"udp sport >= {_FIRST_ENCRYPTED_PORT}"
+    rules = (
+        # The common packets: ESP in UDP as it arrives, and what it contained.
+        f"{IS_ESP_IN_UDP} udp dport {port} meta ipsec missing accept",
+        f"udp dport {port} {from_encrypted_port} {_DECRYPTED[0]} {accept}",
+        f"udp dport {port} goto input-tunnel",
+        # Containers have raw sockets by default, so they could send IP protocol 50.
+        f"meta l4proto 50 iifgroup {DEVICE_GROUP} drop",
+    )
+    vxlan = f"{HAS_VNI} {VNI} @vnis"
+    tunnel = [f"{decrypted} {vxlan} {accept}" for decrypted in _DECRYPTED]
+    tunnel.append(f"{vxlan} counter drop")
     # Docker may still send on a network that this node has left. Neither the VNI nor the source
     # port would identify an ICMP error about such a packet, so no firewall may get to reject it.
-    from_docker = f"udp dport {port} udp sport < {_FIRST_ENCRYPTED_PORT}"
-    rules += [f"{from_docker} {decrypted} drop" for decrypted in _DECRYPTED]
-    # Containers have raw sockets by default, so they could send IP protocol 50.
-    rules.append(f"iifgroup {DEVICE_GROUP} meta l4proto 50 drop")
-    return Chain("input priority -300", tuple(rules))
+    tunnel += [f"{decrypted} udp sport < {_FIRST_ENCRYPTED_PORT} drop" for decrypted in _DECRYPTED]
+    return {"input": Chain("input priority -299", rules), "input-tunnel": Chain("", tuple(tunnel))}
 
 
 def _icmp_jumps(port: int) -> Iterator[str]:
@@ -121,11 +131,13 @@ def _redirect_chain(port: int, address: IPAddress, socket_port: int) -> Chain:
     """Return the chain that passes ESP in UDP to its socket, after the host's firewall."""
     is_probe = f"@th,64,32 {PROBE_SPI:#x} {VNI} {{ {OLD_PROBE_VNI}, {PROBE_VNI} }}"
     # In IPv4 a checksum of 0 means "none", but nftables would update it like any other.
-    clear_checksum = "meta nfproto ipv4 udp checksum set 0"
+    clear_checksum = "udp checksum set 0" if address.version == 4 else ""
     rules = (
+        f"{is_probe} udp dport {port} @th,64,32 set {VXLAN_FLAGS:#x} {clear_checksum}",
+        # A raw write is cheaper, but updates no checksum.
+        f"{IS_ESP_IN_UDP} udp dport {port} udp checksum < 1 @th,16,16 set {socket_port} accept",
+        f"{IS_ESP_IN_UDP} udp dport {port} udp dport set {socket_port} {clear_checksum} accept",
         # Only redirected packets may reach the socket, because their senders have been checked.
         f"udp dport {socket_port} {IP[address.version]} daddr {address} drop",
-        f"udp dport {port} {is_probe} @th,64,32 set {VXLAN_FLAGS:#x} {clear_checksum}",
-        f"udp dport {port} {IS_ESP_IN_UDP} udp dport set {socket_port} {clear_checksum}",
     )
     return Chain("input priority 500", rules)

@@ -55,16 +55,15 @@ def table(port: int, version: int) -> Table:
     first_encrypted, _ = ENCRYPTED_SOURCE_PORTS
     # Probes and their answers must not count as traffic, or probing would never end.
     is_traffic = (
-        f"{_IS_VXLAN} {_IS_UNICAST} {_ETHER_TYPE} != {_ARP} "
-        f"{VNI} != {PROBE_VNI} {VNI} != {OLD_PROBE_VNI}"
+        f"{_IS_UNICAST} {_ETHER_TYPE} != {_ARP} {VNI} != {PROBE_VNI} {VNI} != {OLD_PROBE_VNI}"
     )
     sent = []
     for kind, comparison in (("plain", "<"), ("encrypted", ">=")):
         sent.append(
-            f"udp dport {port} udp sport {comparison} {first_encrypted} {ip} daddr != @{kind} "
+            f"udp sport {comparison} {first_encrypted} {ip} daddr != @{kind} "
             f"{is_traffic} {ip} daddr @peers add @{kind} {{ {ip} daddr }} {_log(f'used {kind}')}"
         )
-    received = f"udp dport {port} {_IS_ARP_REPLY} {_IS_VXLAN} {ip} saddr @peers goto answer"
+    received = f"{_IS_ARP_REPLY} udp dport {port} {_IS_VXLAN} {ip} saddr @peers goto answer"
     # NAT may have changed the source port, so only the VNI tells which path has answered.
     answer = (
         f"{VNI} @encrypted-vnis {_log('answered encrypted')}",
@@ -75,7 +74,8 @@ def table(port: int, version: int) -> Table:
         # The host's firewall comes after the first chain and before the second one, so that a
         # packet that it drops counts as sent but not as received.
         chains={
-            "output": Chain("output priority -10000", tuple(sent)),
+            "output": Chain("output priority -10000", (f"{_IS_VXLAN} udp dport {port} goto sent",)),
+            "sent": Chain("", tuple(sent)),
             "input": Chain("input priority 10000", (received,)),
             "answer": Chain("", answer),
         },

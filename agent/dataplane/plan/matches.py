@@ -2,6 +2,10 @@
 
 ``@th,OFFSET,LENGTH`` selects bits from the start of the UDP or ICMP header.
 
+Every tunnel packet passes many rules, and so does each of its encrypted segments. A rule therefore
+begins with the match that rejects most of them. Raw matches of one or two aligned bytes are the
+cheapest: ``udp dport`` takes two comparisons, and a set lookup several times as long.
+
 Source: RFC 7348 (VXLAN), RFC 3948 (ESP in UDP), RFC 792 and RFC 4443 (ICMP).
 """
 
@@ -12,6 +16,8 @@ from typing import Final, NamedTuple
 IP: Final = {4: "ip", 6: "ip6"}
 """The nftables keyword for each IP version."""
 VNI: Final = "@th,96,24"
+HAS_VNI: Final = "@th,64,8 & 0x08 != 0"
+"""Matches VXLAN's I flag, without which the kernel refuses a packet."""
 IS_ESP_IN_UDP: Final = "@th,64,8 0x80"
 """Matches the first byte of our SPIs, which is in the place of VXLAN's flags."""
 
@@ -34,7 +40,7 @@ class IcmpError(NamedTuple):
     def about_port(self, port: int) -> str:
         """Return a match for errors that quote a UDP datagram sent to ``port``."""
         is_udp = f"@th,{8 * self.protocol_offset},8 17"
-        return f"{self.any_error} {is_udp} {self._quoted(offset=2, size=2)} {port}"
+        return f"{self._quoted(offset=2, size=2)} {port} {self.any_error} {is_udp}"
 
     @property
     def quoted_source_port(self) -> str:

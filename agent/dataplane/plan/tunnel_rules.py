@@ -16,17 +16,15 @@ such a set.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from agent.dataplane.names import TUNNEL_TABLE, TUNNEL_ZONE
 from agent.dataplane.plan.firewall import build_table
-from agent.dataplane.plan.matches import ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI
+from agent.dataplane.plan.matches import HAS_VNI, ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.table import Chain
 from swarm.linux.nftables import Listing
 from swarm.util.ip import IPAddress
-
-_IS_VXLAN: Final = "@th,64,8 & 0x08 != 0"
 
 
 class ForeignTunnel(NamedTuple):
@@ -49,22 +47,22 @@ def table(
     error_zone = f"{ICMP_ERRORS[version].about_port(port)} {set_zone}"
     checked = []
     if vnis:
-        checked.append(f"{tunnel} {_IS_VXLAN} {VNI} {_any_of(vnis)} goto members")
-    checked.append(f"{tunnel} {IS_ESP_IN_UDP} {ip} saddr != @senders drop")
+        checked.append(f"{HAS_VNI} {tunnel} {VNI} {_any_of(vnis)} goto members")
+    checked.append(f"{IS_ESP_IN_UDP} {tunnel} {ip} saddr != @senders drop")
     # The packets of the host's tunnels belong to the user whose data they carry; ours have no
     # owner. The remotes matter because another node may have a network with the same VNI.
     exempt = []
     for vni, remotes in foreign:
         if vni not in vnis:
             to_remotes = f"{ip} daddr {_any_of(remotes)} " if remotes else ""
-            exempt.append(f"{_IS_VXLAN} {VNI} {vni} {to_remotes}accept")
+            exempt.append(f"{HAS_VNI} {VNI} {vni} {to_remotes}accept")
     exempt.sort()
     chains = {
         "input": Chain("prerouting priority -290", (zone, error_zone)),
         # Fragments are reassembled and IPsec is removed before this hook.
         "senders": Chain("input priority -300", tuple(checked)),
         "members": Chain("", (f"{ip} saddr @senders accept", "counter drop")),
-        "output": Chain("output priority -290", (zone, f"{tunnel} meta skuid != 0 goto users")),
+        "output": Chain("output priority -290", (zone, f"meta skuid != 0 {tunnel} goto users")),
         "users": Chain("", (*exempt, "counter drop")),
         # The first translation of a connection is final, and these change nothing.
         "keep-destination": Chain(

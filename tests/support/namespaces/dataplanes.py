@@ -303,7 +303,7 @@ def encryption() -> Any:
     dropped = [0, 0]
     for rule in (item["rule"] for table in tables for item in table if "rule" in item):
         counters = (part["counter"] for part in rule["expr"] if "counter" in part)
-        dropped[rule["chain"] != "input"] += sum(each["packets"] for each in counters)
+        dropped[not rule["chain"].startswith("input")] += sum(each["packets"] for each in counters)
     found = list(driver.observe(ipaddress.ip_address("0.0.0.0")))
     return SimpleNamespace(
         vnis={int(vni) for table in tables for vni in listed_elements(table).get("vnis", ())},
