@@ -4,7 +4,9 @@ The programs fill the cache by observing the ordinary path, and entries expire a
 agent never writes an entry. It only attaches the programs, and flushes the cache after every change
 (:mod:`agent.dataplane.kernel.kernel`).
 
-- ``cache.h`` (start here), ``packet.h``, ``router.c``, ``host.c``: the programs.
+- ``cache.h`` (start here), ``packet.h``, ``ports.h``, ``handshakes.h``: what the programs share.
+- ``router.c`` and ``host.c``: the programs with which packets skip routers and tunnels.
+  ``sealed.c``: those with which they skip only a router.
   ``deploy/build_programs.py`` compiles them.
 - :mod:`~agent.fastpath.fastpath`: ``FastPath`` attaches, repairs and removes them.
 - :mod:`~agent.fastpath.libbpf`: loads them, and accesses their maps.
@@ -12,11 +14,11 @@ agent never writes an entry. It only attaches the programs, and flushes the cach
 - :mod:`~agent.fastpath.tracking`: compensates for the packets that bypass connection tracking.
 - :mod:`~agent.fastpath.tc`: manages the qdiscs and filters that run the programs.
 - :mod:`~agent.fastpath.underlay`: attaches them to the host's interface.
-- :mod:`~agent.fastpath.tunnels`: attaches one of them to a router's VXLAN devices.
+- :mod:`~agent.fastpath.tunnels`: attaches them to a router's VXLAN devices.
 
 See ``docs/internals/fast-path.md`` for details.
 """
 
-from agent.fastpath.fastpath import UPLINK, FastPath, uplink_name
+from agent.fastpath.fastpath import UPLINK, FastPath, Interfaces, uplink_name
 
-__all__ = ["UPLINK", "FastPath", "uplink_name"]
+__all__ = ["UPLINK", "FastPath", "Interfaces", "uplink_name"]

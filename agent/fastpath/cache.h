@@ -1,4 +1,4 @@
-/* The cache of connections, which host.c and router.c share. See docs/internals/fast-path.md.
+/* The cache of connections, which all programs use. See docs/internals/fast-path.md.
  *
  * A slot holds one connection for one period. Within that period it records only what the ordinary
  * path has done with packets that entered it after the period began: these carry the slot's ticket
@@ -18,6 +18,8 @@
  * that may be of another release. Give a map a new name when its layout changes.
  */
 
+#pragma once
+
 #include "packet.h"
 
 #define SLOTS_LOG2 14
@@ -26,6 +28,7 @@
 #define MAX_RESETS 65536
 #define MAX_WAITING 8192
 #define LIFETIME 1000000000 /* nanoseconds */
+#define NO_DEADLINE (~0ull)
 #define ALWAYS_FITS 500     /* bytes; with a tunnel's headers, below the smallest path MTU */
 
 #define ORDINARY TC_ACT_UNSPEC /* other filters and then the kernel get the packet */
@@ -55,11 +58,12 @@ struct slot {
 	bool answered;         /* a packet from the far side has been given the ticket */
 	bool closing;          /* a FIN has been seen, so no packet may bypass the router */
 	bool lowers_ttl;       /* the router lowered the TTL of the first packet to the far side */
+	bool in_handshake;     /* a SYN began the period, and the far side has not answered yet */
 	__u32 far_index;       /* index in "far_sides" */
 	struct side near, far; /* far.flow.place is 0 until a packet has left */
 
-	/* The remaining fields are only used if the far side is a tunnel. */
-	__u32 device;
+	/* The remaining fields are only used if the far side is on another node. */
+	__u32 device;             /* the host's interface, or a sealed router's VXLAN device */
 	__u32 vxlan;              /* the router's device for inbound packets */
 	__s32 queued;             /* inbound payload on the ordinary path, not to be overtaken */
 	__u32 label[LABEL_WORDS]; /* VXLAN and inner Ethernet header of inbound packets, or 0 */
@@ -87,7 +91,8 @@ struct {
  * ordinary path without being queued, so this finds its slot even after NAT. */
 struct flight {
 	__u32 number;
-	__u32 ttl; /* with which the packet entered */
+	__u32 ttl;   /* with which the packet entered */
+	__u32 vxlan; /* the device through which a SYN has left the router, or 0 */
 };
 
 struct {
@@ -217,6 +222,15 @@ static __always_inline void follow_flags(struct slot *slot, const struct packet 
 		slot->closing = true;
 }
 
+/* Whether an inbound packet has the same label as the period's first one. The caller holds the
+ * lock. A label's first word is never 0. */
+static __always_inline bool keeps_label(struct slot *slot, const __u32 *label)
+{
+	if (!slot->label[0])
+		__builtin_memcpy(slot->label, label, sizeof(slot->label));
+	return same_words(slot->label, label, LABEL_WORDS);
+}
+
 /* Whether the router would forward a packet with this TTL. */
 static __always_inline bool survives(const struct slot *slot, const struct packet *packet)
 {
@@ -250,39 +264,41 @@ static __always_inline void index_far_side(struct slot *slot, __u32 number, __u6
 	*hint = (hash & ~(__u64)SLOT_MASK) | number;
 }
 
-/* Record the far side when a packet with a near-side ticket leaves the router, through a port
- * ("frame") or a tunnel. Return whether the ticket is valid. */
-static __always_inline bool reach_far_side(struct __sk_buff *skb, __u32 ticket, __u32 router,
-					   const struct packet *packet, const union frame *frame,
-					   const union tunnel *tunnel)
+/* Record the far side when a packet with a near-side ticket leaves through "device": with a frame
+ * for a port or a VXLAN device, or with a tunnel's headers. The period then ends at "until" at the
+ * latest. Return the slot, or NULL if the ticket is not valid. */
+static __always_inline struct slot *reach_far_side(__u32 ticket, __u32 router, __u32 device,
+						   const struct packet *packet,
+						   const union frame *frame,
+						   const union tunnel *tunnel, __u64 until)
 {
 	const struct flight *flight = only_entry(&in_flight);
 	struct slot *slot = flight ? slot_at(flight->number) : NULL;
-	__u32 device = skb->ifindex;
 	bool valid, first;
 
 	if (!slot)
-		return false;
+		return NULL;
 	bpf_spin_lock(&slot->lock);
 	valid = slot->ticket == ticket && slot->near.flow.router == router;
 	first = valid && !slot->far.flow.place;
 	if (first) {
 		slot->far.flow = packet->flow;
 		slot->lowers_ttl = packet->ttl < flight->ttl;
-		if (tunnel) {
-			slot->device = device;
-			slot->queued = slot->label[0] = 0;
+		slot->device = device;
+		slot->queued = slot->label[0] = 0;
+		if (tunnel)
 			slot->tunnel = *tunnel;
-		} else {
+		else
 			slot->far.frame = *frame;
-		}
 	}
 	if (valid && same_flow(&slot->far.flow, &packet->flow))
 		accept(&slot->far, packet);
+	if (valid && until < slot->until)
+		slot->until = until;
 	bpf_spin_unlock(&slot->lock);
 	if (first)
 		index_far_side(slot, flight->number, hash_of(&packet->flow));
-	return valid;
+	return valid ? slot : NULL;
 }
 
 /* Send a packet across an uplink. The program at the other end forwards it to "interface". */

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import struct
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -39,9 +39,13 @@ KERNEL: Final = (
 
 _U32: Final = struct.Struct("=I")
 _STATE: Final = struct.Struct("=II")
-_UPLINK: Final = struct.Struct("=II8x")
+_UPLINK: Final = struct.Struct("=II8xII")
 _KEPT: Final = ("state", "received", "resets")
-_SHARED: Final = ("slots", "far_sides", "in_flight", "abilities", "state", "resets", "waiting")
+_COMMON: Final = ("abilities", "state", "resets", "waiting")
+"""The maps that all programs share."""
+_CACHE: Final = ("slots", "far_sides", "in_flight", "departures", "arrivals")
+"""The maps that exist twice: for sealed routers, and for the other routers and the host."""
+_OBJECTS: Final = ("host.o", "router.o", "sealed.o")
 _ONLY: Final = _U32.pack(0)
 
 log = structlog.get_logger(component="agent.fastpath")
@@ -52,6 +56,21 @@ def uplink_name(router: str) -> str:
     return f"fp{router}"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Interfaces:
+    """The interfaces of a router that can have the fast path.
+
+    Attributes:
+        devices: its VXLAN devices.
+        ports: the indexes of its containers' ports, and of the routing mesh's link to the host.
+        sealed: whether packets to and from other nodes must pass the VXLAN devices and the host.
+    """
+
+    devices: Collection[Link]
+    ports: Collection[int]
+    sealed: bool
+
+
 @dataclass(slots=True)
 class _Router:
     """A router that has the fast path's BPF programs attached.
@@ -60,14 +79,16 @@ class _Router:
         uplink: the indexes of its uplink's ends, in the host and in the router.
         programs: the ids of the programs on the shared ingress, the shared egress and the host's
             end.
-        devices: the id of the program on each VXLAN device, by the device's index.
+        devices: the ids of the programs on the VXLAN devices.
+        sealed: whether its programs are those of ``sealed.c``.
         vnis: the VNIs that are mapped to this router in the host's BPF map.
     """
 
     uplink: tuple[int, int]
     programs: tuple[int | None, ...]
-    devices: Mapping[int, int | None]
-    vnis: Collection[int] = ()
+    devices: Mapping[tuple[int, str], int | None]
+    sealed: bool
+    vnis: Collection[int] = field(default=frozenset(), compare=False)
 
 
 class FastPath:
@@ -87,6 +108,7 @@ class FastPath:
         self._group = group
         self._host = -1
         self._programs: libbpf.Programs | None = None
+        self._sealed: libbpf.Programs | None = None  # holds the cache of the sealed routers
         self._state = -1
         self._generation = 0
         self._underlay: Link | None = None
@@ -102,24 +124,30 @@ class FastPath:
         """
         return next(iter(self._reasons.copy().values()), None)
 
-    def start(self, host: int, veto: Problem | None = None) -> None:
+    @property
+    def is_loaded(self) -> bool:
+        """Whether :meth:`start` has loaded the BPF programs."""
+        return self._programs is not None
+
+    def start(self, host: int, veto: Problem | None = None, in_router: int | None = None) -> None:
         """Load the BPF programs, unless ``veto`` gives a reason not to.
 
         A previous agent's programs keep working until :meth:`put_router` and :meth:`put_underlay`
         replace or remove them. ``host`` is a descriptor of the host's network namespace, which must
-        stay open.
+        stay open. ``in_router`` is the id of such a program on a router's ports. It leads to the
+        maps of a node that has none on its underlay, because all its routers are sealed.
         """
         self._host = host
         with self._attempt("programs"), RouteSocket() as netlink:
             self._attached, earlier = underlay.find(netlink)
             if veto:
                 raise FixableHostError(veto.text, veto.remedy)
-            self._load(earlier)
+            self._load(earlier or in_router)
         if self._programs is None:  # first, because they send packets through the routers' uplinks
             self.put_underlay(None)
 
     def _load(self, earlier: int | None) -> None:
-        if not all((PROGRAMS / name).exists() for name in ("host.o", "router.o")):
+        if not all((PROGRAMS / name).exists() for name in _OBJECTS):
             raise FixableHostError(
                 "this installation was built without it",
                 "install clang and libbpf-dev, and then install Overswarm again",
@@ -141,9 +169,10 @@ class FastPath:
 
     def close(self) -> None:
         """Close all descriptors. Attached programs keep running."""
-        if self._programs is not None:
-            self._programs.close()
-            self._programs = None
+        for programs in (self._programs, self._sealed):
+            if programs is not None:
+                programs.close()
+        self._programs = self._sealed = None
 
     def empty(self) -> None:
         """Flush the cache, so that each connection's next packets take the ordinary path.
@@ -174,7 +203,8 @@ class FastPath:
         if self._programs is None and not self._attached:
             return
         with self._attempt("underlay"), RouteSocket() as netlink:
-            if self._attached and not (self._routers and link and link.index == self._attached):
+            is_needed = not all(router.sealed for router in self._routers.values())
+            if self._attached and not (is_needed and link and link.index == self._attached):
                 underlay.detach(netlink, self._attached)
                 self._attached = 0
             if self._programs is None:
@@ -182,16 +212,20 @@ class FastPath:
             libbpf.update(self._programs.map("abilities"), _ONLY, _U32.pack(abilities(link)))
             if link is None:
                 raise HostError("no interface has the data path address")
-            underlay.check(netlink, link)
-            if self._routers:
+            if is_needed:
+                underlay.check(netlink, link)
                 self._attached = link.index
                 underlay.attach(netlink, link.index, self._programs)
 
     def disconnected(self) -> list[str]:
-        """Return the routers whose uplink is down or missing on the host."""
+        """Return the routers whose uplink is missing on the host, or is needed and down."""
         with RouteSocket() as netlink:
             links = {name: netlink.link(uplink_name(name)) for name in self._routers}
-        return [name for name, link in links.items() if link is None or not link.up]
+        return [
+            name
+            for name, link in links.items()
+            if link is None or not (link.up or self._routers[name].sealed)
+        ]
 
     def received_bytes(self, node: IPAddress) -> int:
         """Return the bytes received from a node on the fast path, including outer IP headers."""
@@ -202,26 +236,22 @@ class FastPath:
     # --- routers -----------------------------------------------------------------------------
 
     def put_router(
-        self,
-        name: str,
-        vnis: Mapping[int, int],
-        ports: Collection[int],
-        veto: Problem | None = None,
+        self, name: str, interfaces: Interfaces | None, veto: Problem | None = None
     ) -> None:
         """Attach the BPF programs to a router, or repair or remove them.
 
         Args:
             name: the router's name.
-            vnis: the indexes of its VXLAN devices, by VNI. If empty, the programs are removed.
-            ports: indexes of its containers' ports, and of the routing mesh's link to the host.
+            interfaces: where the programs belong. If None, they are removed.
             veto: if set, the programs are removed, and this reason is reported to the operator.
         """
         with self._attempt(f"router {name}"), RouteSocket() as netlink:
-            if vnis and not veto and self._programs is not None:
-                self._equip(netlink, self._programs, name, vnis, ports)
+            if interfaces and not veto and self._programs is not None:
+                self._equip(netlink, self._programs, name, interfaces)
             elif netlink.link(UPLINK) is not None:
                 self.forget_router(name)
-                tunnels.detach(link.index for link in netlink.links() if link.kind == "vxlan")
+                devices = [link.index for link in netlink.links() if link.kind == "vxlan"]
+                tunnels.detach(netlink, devices)
                 netlink.request(
                     tc.delete_filter(tc.SHARED_INGRESS),
                     tc.delete_filter(tc.SHARED_EGRESS),
@@ -232,12 +262,7 @@ class FastPath:
                 raise FixableHostError(veto.text, veto.remedy)
 
     def _equip(
-        self,
-        netlink: RouteSocket,
-        programs: libbpf.Programs,
-        name: str,
-        vnis: Mapping[int, int],
-        ports: Collection[int],
+        self, netlink: RouteSocket, programs: libbpf.Programs, name: str, interfaces: Interfaces
     ) -> None:
         try:
             tracking.tolerate_gaps()
@@ -246,38 +271,48 @@ class FastPath:
         with in_netns(self._host):
             host = RouteSocket()
         with host:
+            # A sealed router's uplink carries nothing. Its index names the router in the cache, its
+            # qdisc keeps the shared filters, and earlier releases find the programs by it.
             near, far = self._uplink(netlink, host, name)
-            missing = {near.index, *ports} - tc.qdiscs(netlink).keys()
+            missing = {near.index, *interfaces.ports} - tc.qdiscs(netlink).keys()
             netlink.request(*(tc.add_qdisc(index, shared=True) for index in sorted(missing)))
-            attached = (
-                tc.program_id(netlink, tc.SHARED_INGRESS),
-                tc.program_id(netlink, tc.SHARED_EGRESS),
-                tc.program_id(host, tc.ingress(far.index)),
-            )
             uplink = (far.index, near.index)
-            router = self._routers.get(name)
-            found = (uplink, attached, tunnels.program_ids(vnis.values()))
-            if router is None or (router.uplink, router.programs, router.devices) != found:
+            before = self._routers.get(name)
+            if before != _inspect(netlink, host, uplink, interfaces):
                 self._forget_vnis(name)
-                shared = {map_name: programs.map(map_name) for map_name in _SHARED}
-                ids = _attach_router(netlink, host, uplink, vnis.values(), shared, attached[0])
-                devices = tunnels.program_ids(vnis.values())
-                router = self._routers[name] = _Router(uplink, ids, devices)
-            if not far.up:
-                host.request(
-                    rtnetlink.set_link(far.index, link_local=False),
-                    rtnetlink.set_link(far.index, up=True),
-                )
-            if not near.up:
-                netlink.request(rtnetlink.set_link(near.index, up=True))
-        if router.vnis != vnis:  # only now can its connections be cached
+                maps = self._maps(programs, sealed=interfaces.sealed)
+                _attach_router(netlink, host, uplink, interfaces, maps)
+                self._routers[name] = _inspect(netlink, host, uplink, interfaces)
+            if interfaces.sealed:
+                if near.up:
+                    netlink.request(rtnetlink.set_down(near.index))
+            else:
+                _connect(netlink, near, host, far)
+                self._map_vnis(programs, name, {device.vni for device in interfaces.devices})
+        # At the start, the underlay keeps its programs until all routers are known.
+        was_needed = before is not None and not before.sealed
+        if was_needed if interfaces.sealed else not self._attached:
+            with in_netns(self._host):
+                self.put_underlay(self._underlay)
+
+    def _maps(self, programs: libbpf.Programs, *, sealed: bool) -> dict[str, int]:
+        """Return the descriptors of the maps that a router shares with others, by name."""
+        common = {name: programs.map(name) for name in _COMMON}
+        owner = programs
+        if sealed:
+            if self._sealed is None:
+                self._sealed = libbpf.Programs(PROGRAMS / "sealed.o", common, only_maps=True)
+            owner = self._sealed
+        return common | {name: owner.map(name) for name in _CACHE}
+
+    def _map_vnis(self, programs: libbpf.Programs, name: str, vnis: Collection[int]) -> None:
+        """Let the host's programs cache a router's connections to other nodes."""
+        router = self._routers[name]
+        if router.vnis != vnis:
             self._forget_vnis(name)
             router.vnis = vnis
             for vni in vnis:
-                libbpf.update(programs.map("routers"), _U32.pack(vni), _U32.pack(far.index))
-        if not self._attached:
-            with in_netns(self._host):
-                self.put_underlay(self._underlay)
+                libbpf.update(programs.map("routers"), _U32.pack(vni), _U32.pack(router.uplink[0]))
 
     def _uplink(self, netlink: RouteSocket, host: RouteSocket, name: str) -> tuple[Link, Link]:
         """Return the router's and the host's end of an uplink, which is created if necessary."""
@@ -312,7 +347,7 @@ class FastPath:
         """Stop caching a router's connections. May be called from any namespace."""
         self._forget_vnis(name)
         self._reasons.pop(f"router {name}", None)
-        if self._routers.pop(name, None) is not None and not self._routers:
+        if self._routers.pop(name, None) is not None:
             with in_netns(self._host):
                 self.put_underlay(self._underlay)
 
@@ -320,7 +355,7 @@ class FastPath:
         if self._programs is not None and name in self._routers:
             for vni in self._routers[name].vnis:
                 libbpf.delete(self._programs.map("routers"), _U32.pack(vni))
-            self._routers[name].vnis = ()
+            self._routers[name].vnis = frozenset()
             self.empty()
 
     def take_resets(self) -> dict[str, list[tracking.Reset]]:
@@ -344,30 +379,56 @@ class FastPath:
         return (0, 0, 0, 0)
 
 
+def _inspect(
+    netlink: RouteSocket, host: RouteSocket, uplink: tuple[int, int], interfaces: Interfaces
+) -> _Router:
+    """Return the programs that a router has now."""
+    programs = (
+        tc.program_id(netlink, tc.SHARED_INGRESS),
+        tc.program_id(netlink, tc.SHARED_EGRESS),
+        tc.program_id(host, tc.ingress(uplink[0])),
+    )
+    devices = tunnels.program_ids(netlink, (device.index for device in interfaces.devices))
+    return _Router(uplink, programs, devices, interfaces.sealed)
+
+
 def _attach_router(
     netlink: RouteSocket,
     host: RouteSocket,
     uplink: tuple[int, int],
-    devices: Collection[int],
+    interfaces: Interfaces,
     shared: Mapping[str, int],
-    earlier: int | None,
-) -> tuple[int, ...]:
-    """Load and attach a router's programs, keeping the old counters, and return their ids.
-
-    No descriptor stays open, because many routers would exceed libnftables' descriptor limit.
-    """
-    with libbpf.maps_of(earlier) as maps:
+) -> None:
+    """Load and attach a router's programs, keeping the old counters. No descriptor stays open."""
+    path = PROGRAMS / ("sealed.o" if interfaces.sealed else "router.o")
+    with libbpf.maps_of(tc.program_id(netlink, tc.SHARED_INGRESS)) as maps:
         kept = {"traffic": maps["traffic"]} if "traffic" in maps else {}
-        programs = libbpf.Programs(PROGRAMS / "router.o", {**shared, **kept})
+        programs = libbpf.Programs(path, {**shared, **kept})
     with programs:
-        libbpf.update(programs.map("uplink"), _ONLY, _UPLINK.pack(*uplink))
-        host.request(
-            tc.add_qdisc(uplink[0]),
-            tc.put_filter(tc.ingress(uplink[0]), programs.program("into_host")),
-        )
+        first_port, end = min(device.source_ports for device in interfaces.devices)
+        settings = _UPLINK.pack(*uplink, first_port, end - first_port)
+        libbpf.update(programs.map("uplink"), _ONLY, settings)
+        in_host = tc.ingress(uplink[0])
+        if interfaces.sealed:
+            programs.bind("into_router", "traffic")  # what was counted before it was sealed
+            host.request(tc.delete_filter(in_host))
+        else:
+            program = programs.program("into_host")
+            host.request(tc.add_qdisc(uplink[0]), tc.put_filter(in_host, program))
         netlink.request(
             tc.put_filter(tc.SHARED_INGRESS, programs.program("into_router")),
             tc.put_filter(tc.SHARED_EGRESS, programs.program("to_port")),
         )
-        tunnels.attach(devices, programs)
-        return tuple(map(programs.program_id, ("into_router", "to_port", "into_host")))
+        devices = (device.index for device in interfaces.devices)
+        tunnels.attach(netlink, devices, programs, sealed=interfaces.sealed)
+
+
+def _connect(netlink: RouteSocket, near: Link, host: RouteSocket, far: Link) -> None:
+    """Bring up both ends of an uplink."""
+    if not far.up:
+        host.request(
+            rtnetlink.set_link(far.index, link_local=False),
+            rtnetlink.set_link(far.index, up=True),
+        )
+    if not near.up:
+        netlink.request(rtnetlink.set_link(near.index, up=True))

@@ -1,7 +1,7 @@
 /* BPF programs for the underlay interface. Packets that do not belong to a cached connection pass
  * through unchanged. */
 
-#include "cache.h"
+#include "handshakes.h"
 
 #define MAX_VNIS 4096
 #define MAX_NODES 8192
@@ -57,6 +57,7 @@ int to_underlay(struct __sk_buff *skb)
 	union tunnel tunnel = {};
 	struct packet packet;
 	const __u32 *router;
+	struct slot *slot;
 
 	if (!ticket || skb->ingress_ifindex) /* the host only forwards it */
 		return ORDINARY;
@@ -67,8 +68,12 @@ int to_underlay(struct __sk_buff *skb)
 	router = bpf_map_lookup_elem(&routers, &vni);
 	if (!router || bpf_skb_load_bytes(skb, 0, &tunnel.eth, ETH_HLEN))
 		return ORDINARY;
-	if (reach_far_side(skb, ticket, *router, &packet, NULL, &tunnel))
-		skb->tc_index = 0; /* any other ticket may be for the programs of another release */
+	slot = reach_far_side(ticket, *router, skb->ifindex, &packet, NULL, &tunnel, NO_DEADLINE);
+	if (!slot)
+		return ORDINARY; /* the ticket may be for the programs of another release */
+	skb->tc_index = 0;
+	if (packet.syn)
+		note_departure(slot, ticket, skb->ifindex, &tunnel);
 	return ORDINARY;
 }
 
@@ -103,12 +108,35 @@ static __always_inline long decapsulate(struct __sk_buff *skb, bool ipv6, bool c
 	return TC_ACT_OK;
 }
 
+/* Let a packet of a handshake skip the host, if that has just accepted one with the same headers.
+ * "ticket" is 0 if its connection has no slot yet. */
+static __always_inline bool borrow_entry(const union tunnel *tunnel, __u32 generation, __u32 device,
+					 __u64 now, struct slot *slot, __u32 ticket,
+					 struct flow *target)
+{
+	__u64 until = find_arrival(tunnel, generation, device, target);
+
+	if (now >= until)
+		return false;
+	if (slot && ticket) {
+		bpf_spin_lock(&slot->lock);
+		if (slot->ticket + FROM_FAR == ticket) {
+			slot->in_handshake = false; /* so that this packet renews nothing */
+			if (until < slot->until)
+				slot->until = until;
+		}
+		bpf_spin_unlock(&slot->lock);
+	}
+	return true;
+}
+
+/* Ingress: decapsulate a packet whose fate on the host is known, and give others a ticket. */
 SEC("tc")
 int from_underlay(struct __sk_buff *skb)
 {
 	const struct state *current = only_entry(&state);
 	__u32 generation, device = skb->ifindex, able, ticket = 0, how = 0;
-	bool forwardable, forwards = false, lowers_ttl = false;
+	bool forwardable, may_borrow, forwards = false, lowers_ttl = false;
 	union tunnel tunnel;
 	struct packet packet;
 	struct flow target;
@@ -117,37 +145,34 @@ int from_underlay(struct __sk_buff *skb)
 	long verdict;
 	__u64 now;
 
+	/* Otherwise clang splits them into more variables than the stack can hold. */
+	asm volatile("" : : "r"(&target), "r"(&packet) : "memory");
 	tunnel.words[LABEL_START + LABEL_WORDS - 1] = 0;
 	if (!current || skb->pkt_type != PACKET_HOST ||
 	    !parse_tunnel(skb, current, false, &tunnel, &packet))
 		return ORDINARY;
 	skb->tc_index = 0;
 	slot = slot_of_far(hash_of(&packet.flow));
-	if (!slot)
+	if (!slot && !packet.syn)
 		return ORDINARY;
 	able = kernel_abilities();
 	/* Merged segments that stay marked as tunnelled could not be split again. */
 	forwardable = able & CLEARS_TUNNEL_STATE || !skb->gso_size;
 	/* The VXLAN device passes a congestion mark on to the inner packet. */
 	if ((tunnel.ip.tos & ECN_MASK) == ECN_CE)
-		packet.simple = packet.bare = false;
+		packet.simple = packet.bare = packet.syn = false;
 	generation = current->generation;
 	now = bpf_ktime_get_coarse_ns();
+	may_borrow = packet.syn;
+	if (!slot)
+		goto decided;
 
 	bpf_spin_lock(&slot->lock);
 	if (is_current(slot, generation, now) && same_flow(&slot->far.flow, &packet.flow) &&
 	    slot->device == device && slot->tunnel.ip.saddr == tunnel.ip.daddr) {
-		const __u32 *label = &tunnel.words[LABEL_START];
-		__u32 relabelled = 0;
-
-		if (!slot->label[0])
-			__builtin_memcpy(slot->label, label, sizeof(slot->label));
-#pragma unroll
-		for (int i = 0; i < LABEL_WORDS; i++)
-			relabelled |= slot->label[i] ^ label[i];
 		forwards = slot->near.forwards;
 		follow_flags(slot, &packet);
-		if (relabelled || !slot->until) {
+		if (!keeps_label(slot, &tunnel.words[LABEL_START]) || !slot->until) {
 			slot->until = 0;
 		} else if (slot->closing && packet.bare && !slot->queued && slot->near.size &&
 			   slot->far.size) {
@@ -165,14 +190,21 @@ int from_underlay(struct __sk_buff *skb)
 			slot->answered = true;
 			slot->queued += packet.payload;
 			ticket = slot->ticket + FROM_FAR;
+			may_borrow |= slot->in_handshake && packet.bare && !slot->queued;
 		}
 	}
 	bpf_spin_unlock(&slot->lock);
 
+decided:
 	skb->tc_index = ticket;
-	if (!how)
-		return ORDINARY;
-	verdict = decapsulate(skb, target.version == 6, forwards && able & CLEARS_TUNNEL_STATE);
+	if (!how) {
+		if (!may_borrow ||
+		    !borrow_entry(&tunnel, generation, device, now, slot, ticket, &target))
+			return ORDINARY;
+		how = RECEIVED;
+	}
+	verdict = decapsulate(skb, packet.flow.version == 6,
+			      forwards && able & CLEARS_TUNNEL_STATE);
 	if (verdict != TC_ACT_OK)
 		return verdict;
 	count(tunnel.ip.saddr, bpf_ntohs(tunnel.ip.tot_len));

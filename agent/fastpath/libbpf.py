@@ -12,7 +12,7 @@ import functools
 import os
 import struct
 from collections.abc import Iterator, Mapping
-from ctypes import c_char_p, c_int, c_uint32, c_uint64, c_void_p
+from ctypes import c_bool, c_char_p, c_int, c_uint32, c_uint64, c_void_p
 from pathlib import Path
 from typing import Final, Self
 
@@ -40,6 +40,8 @@ _SIGNATURES: Final = {
     "bpf_object__close": (None, c_void_p),
     "bpf_object__find_map_by_name": (c_void_p, c_void_p, c_char_p),
     "bpf_object__find_program_by_name": (c_void_p, c_void_p, c_char_p),
+    "bpf_object__next_program": (c_void_p, c_void_p, c_void_p),
+    "bpf_program__set_autoload": (c_int, c_void_p, c_bool),
     "bpf_program__fd": (c_int, c_void_p),
     "bpf_map__fd": (c_int, c_void_p),
     "bpf_map__reuse_fd": (c_int, c_void_p, c_int),
@@ -65,9 +67,10 @@ class Programs:
     Args:
         path: the object file.
         shared: descriptors of existing maps, which replace the file's maps of the same name.
+        only_maps: create the maps, but spare the kernel the work of verifying the programs.
     """
 
-    def __init__(self, path: Path, shared: Mapping[str, int]) -> None:
+    def __init__(self, path: Path, shared: Mapping[str, int], *, only_maps: bool = False) -> None:
         self._library = library = _load()
         self._object = library.bpf_object__open_file(os.fsencode(path), None)
         if not self._object:
@@ -76,6 +79,10 @@ class Programs:
             for name, descriptor in shared.items():
                 if handle := library.bpf_object__find_map_by_name(self._object, name.encode()):
                     _check(library.bpf_map__reuse_fd(handle, descriptor), f"share the map {name}")
+            if only_maps:
+                program = None
+                while program := library.bpf_object__next_program(self._object, program):
+                    _check(library.bpf_program__set_autoload(program, 0), "skip a BPF program")
             _check(library.bpf_object__load(self._object), "load the BPF programs")
         except HostError:
             self.close()

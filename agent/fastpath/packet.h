@@ -32,6 +32,10 @@ union address {
 	__u64 halves[2];
 };
 
+/* Stands for a port: all VXLAN devices of a sealed router. They are one place, because a connection
+ * between two subnets leaves through one device and returns through another. */
+#define DEVICES 0
+
 /* A connection as it appears at one place: a port of a router, or the tunnel to a node. "local" is
  * the end behind that place, and so the source of the packets that enter there. */
 struct flow {
@@ -48,7 +52,7 @@ struct flow {
 		struct {
 			__u32 router; /* index of the host's end of its uplink; 0 for a tunnel */
 			union {
-				__u32 port; /* index in the router */
+				__u32 port; /* index in the router, or DEVICES */
 				__be32 node;
 			};
 		};
@@ -76,8 +80,13 @@ union tunnel {
 #define LABEL_START 11
 #define LABEL_WORDS 6
 
+/* The inner Ethernet header, which ends the label, and two bytes that are zero. */
+#define FRAME_START 13
+#define FRAME_WORDS 4
+
 union frame {
 	struct ethhdr eth;
+	__u32 words[FRAME_WORDS];
 	__u64 chunks[2];
 };
 
@@ -89,6 +98,7 @@ struct packet {
 	__u8 ttl, ecn;
 	bool control; /* SYN, FIN or RST */
 	bool opening; /* the client's SYN */
+	bool syn;     /* a SYN or SYN-ACK without data */
 	bool closing; /* FIN */
 	bool ending;  /* the client's SYN, or RST: the end of any earlier connection */
 	bool reset;   /* aborts a connection that had been established */
@@ -105,6 +115,16 @@ static __always_inline bool same_flow(const struct flow *a, const struct flow *b
 {
 	return !(difference(&a->local, &b->local) | difference(&a->remote, &b->remote) |
 		 (a->transport ^ b->transport) | (a->place ^ b->place));
+}
+
+static __always_inline bool same_words(const __u32 *a, const __u32 *b, const int count)
+{
+	__u32 different = 0;
+
+#pragma unroll
+	for (int i = 0; i < count; i++)
+		different |= a[i] ^ b[i];
+	return !different;
 }
 
 /* Like bpf_skb_load_bytes, but avoids the helper call if the bytes are in the packet's linear part,
@@ -178,11 +198,13 @@ static __always_inline bool parse(struct __sk_buff *skb, __u32 offset, __be16 ty
 		packet->reset = l4.tcp[13] & TCP_RESET && l4.words[1];
 		headers += (l4.tcp[12] >> 4) * 4;
 		packet->bare = length == headers && !(l4.tcp[13] & (TCP_SYN | TCP_RESET));
+		packet->syn = length == headers &&
+			      (l4.tcp[13] & (TCP_FIN | TCP_SYN | TCP_RESET)) == TCP_SYN;
 	} else if (packet->flow.protocol == IPPROTO_UDP) {
 		if (load(skb, offset + headers, &l4, sizeof(l4.udp)))
 			return false;
 		packet->control = packet->opening = packet->closing = packet->ending = false;
-		packet->reset = packet->bare = false;
+		packet->reset = packet->bare = packet->syn = false;
 		/* A datagram without a checksum relies on the outer one. A GSO batch of datagrams
 		 * stays marked as tunnelled after decapsulation, so it could not be segmented. */
 		packet->simple &= l4.udp.check && !skb->gso_size;

@@ -31,6 +31,12 @@ class Place(NamedTuple):
 EGRESS: Final = Place("to_underlay", 47, tc.egress, ("clsact",))
 INGRESS: Final = Place("from_underlay", 46, tc.ingress, ("clsact", "ingress"))
 
+AFTER_UPGRADE: Final = (
+    "it starts with the next boot,"
+    " or when you restart the daemon once with --no-fast-path and once without"
+)
+"""The remedy if an upgrade has deferred a part of the fast path."""
+
 
 def has_tcx() -> bool:
     with contextlib.suppress(HostError):  # without libbpf
@@ -44,8 +50,8 @@ def find(netlink: RouteSocket) -> tuple[int, int | None]:
 
     def program_id(index: int, place: Place) -> int | None:
         if qdiscs.get(index) in place.qdiscs:
-            return tc.program_id(netlink, place.hook(index)) or _tcx_id(index, place)
-        return _tcx_id(index, place)
+            return tc.program_id(netlink, place.hook(index)) or tcx_id(index, place)
+        return tcx_id(index, place)
 
     candidates = dict(socket.if_nameindex()) if has_tcx() else qdiscs
     for index in candidates:
@@ -54,10 +60,14 @@ def find(netlink: RouteSocket) -> tuple[int, int | None]:
     return 0, None
 
 
+def is_ethernet(link: Link) -> bool:
+    return len(link.mac) == len("00:00:00:00:00:00")
+
+
 def check(netlink: RouteSocket, link: Link) -> None:
     """Raise HostError if the BPF programs cannot be attached to an interface."""
-    if len(link.mac) != len("00:00:00:00:00:00"):
-        raise HostError(f"{link.name} is not an Ethernet interface")
+    if not is_ethernet(link):  # only an upgrade leaves a router unsealed there
+        raise FixableHostError(f"{link.name} is not an Ethernet interface", AFTER_UPGRADE)
     if not has_tcx() and tc.qdiscs(netlink).get(link.index, "clsact") != "clsact":
         raise FixableHostError(
             f"{link.name} has an 'ingress' qdisc",
@@ -74,7 +84,7 @@ def attach(netlink: RouteSocket, index: int, programs: libbpf.Programs) -> None:
     for place in (EGRESS, INGRESS):  # in this order, because the next agent looks for the first
         program = programs.program(place.program)
         wanted = programs.program_id(place.program)
-        in_tcx = _tcx_id(index, place)
+        in_tcx = tcx_id(index, place)
         if qdisc in place.qdiscs:
             if tc.program_id(netlink, place.hook(index)) != wanted:
                 netlink.request(tc.put_filter(place.hook(index), program))
@@ -87,7 +97,7 @@ def attach(netlink: RouteSocket, index: int, programs: libbpf.Programs) -> None:
 def detach(netlink: RouteSocket, index: int) -> None:
     """Remove the programs from an interface, and a ``clsact`` qdisc that has no other filters."""
     for place in (INGRESS, EGRESS):
-        if in_tcx := _tcx_id(index, place):
+        if in_tcx := tcx_id(index, place):
             libbpf.tcx_detach(index, place.tcx, in_tcx)
     hooks = (tc.ingress(index), tc.egress(index))
     netlink.request(*map(tc.delete_filter, hooks))
@@ -97,7 +107,8 @@ def detach(netlink: RouteSocket, index: int) -> None:
         netlink.request(tc.delete_qdisc(index))
 
 
-def _tcx_id(index: int, place: Place) -> int | None:
+def tcx_id(index: int, place: Place) -> int | None:
+    """Return the id of our program on an interface's tcx hook, or None."""
     if not has_tcx():
         return None
     programs = libbpf.tcx_programs(index, place.tcx) or {}

@@ -304,11 +304,15 @@ def set_link(
     return Message(_SETLINK, 0, body)
 
 
+def set_down(index: int) -> Message:
+    """Build a request that takes a link down."""
+    return Message(_SETLINK, 0, _IFINFO.pack(0, 0, index, 0, _IFF_UP))
+
+
 def rename_link(index: int, name: str) -> tuple[Message, Message]:
     """Rename a link that is up. It goes down in between, which Linux before 6.2 requires."""
-    down = _IFINFO.pack(0, 0, index, 0, _IFF_UP)
     up = _ifinfo(index, _IFF_UP) + attribute(_IFLA_IFNAME, name)
-    return Message(_SETLINK, 0, down), Message(_SETLINK, 0, up)
+    return set_down(index), Message(_SETLINK, 0, up)
 
 
 def add_altname(index: int, name: str) -> Message:

@@ -129,7 +129,7 @@ def _fast_vnis() -> list[int]:
     with closing(RouteSocket()) as netlink:
         index = netlink.index("eth0")
         program = tc.program_id(netlink, tc.egress(index))
-    program = program or underlay._tcx_id(index, underlay.EGRESS)
+    program = program or underlay.tcx_id(index, underlay.EGRESS)
     with libbpf.maps_of(program) as maps:
         found, key = [], ctypes.create_string_buffer(4)
         while maps and not libbpf._load().bpf_map_get_next_key(

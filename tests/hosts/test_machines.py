@@ -196,7 +196,7 @@ def test_an_encrypted_network_works_behind_ufw(machines):
 
 
 @pytest.mark.parametrize(("network", "is_fast"), [("plain", True), ("private", False)])
-def test_the_fast_path_bypasses_both_ip_stacks_unless_encrypted(machines, network, is_fast):
+def test_the_fast_path_bypasses_the_hosts_ip_stacks_unless_encrypted(machines, network, is_fast):
     manager, worker = machines
     messages = 2000
     script = echo_script(manager, worker, network, "hello", messages)

@@ -12,6 +12,7 @@ from pathlib import Path
 from kernel.test_engine import CALL_SECONDS, Sides, network
 from kernel.wiretap import Wiretap
 from support.namespaces import packets, wire
+from support.namespaces.conversations import Conversation
 from support.waiting import eventually
 
 from agent.dataplane.drivers import ipsec, xfrm
@@ -122,6 +123,16 @@ class EncryptedLab:
                 opened.append(self.inside(source, socket.create_connection, server, ANSWER))
                 packets.receive(stack.enter_context(opened[-1]), 64)
             yield use
+
+    def talk(self, source="m1", target="w1"):
+        """Return a UDP connection, on which a lost packet fails the test."""
+        ends = self.containers[source][0], self.containers[target][0]
+        return Conversation(*ends, self.address(target), udp=True)
+
+    def is_cached(self, talk, host, attempts=40):
+        """Return whether a connection's packets bypass a host's routers."""
+        routers = map(str, self.lab.state.run_dir(host).glob("netns/*"))
+        return talk.bypasses(routers, attempts=attempts)
 
     @contextmanager
     def without_loss(self, source="m1", target="w1"):

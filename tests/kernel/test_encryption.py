@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+import select
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -10,6 +13,7 @@ import pytest
 from kernel.wiretap import Wiretap
 from netns.dataplane.test_docker import Engine, introduce
 from support.namespaces import dataplanes, packets, wire
+from support.namespaces.conversations import Conversation, forwarded
 from support.namespaces.nat import translate
 from support.namespaces.overlay import Overlay
 from support.waiting import eventually
@@ -26,6 +30,8 @@ SECRET, PLAIN = 0x1010, 0x1020
 """VNIs of network 1, which is encrypted, and network 2, which is not."""
 SLOW = 5.0
 """Seconds that an answer may take here: the machine is emulated."""
+ATTEMPTS = 20
+"""Of a check whose connection must stay cached, although its entry expires after a second."""
 
 
 class EncryptedNodes:
@@ -60,6 +66,28 @@ class EncryptedNodes:
         self.b = world.attach(self.two, self.secret, "10.0.1.3/24")
         self.c = world.attach(self.one, self.plain, "10.0.2.2/24")
         self.d = world.attach(self.two, self.plain, "10.0.2.3/24")
+        self.routers = [node.router(self.secret) for node in (self.one, self.two)]
+
+    def talk(self, *, udp: bool = False) -> Conversation:
+        """Return a connection from a to b that has just bypassed both routers."""
+        talk = Conversation(self.a.netns, self.b.netns, "10.0.1.3", udp=udp)
+        assert talk.bypasses(self.routers), self.one.call(dataplanes.plane_fast_path)
+        return talk
+
+    def send_cached(self, damage: Callable[[], object]) -> bool | None:
+        """Cause damage, and send datagrams on a cached connection; return whether they arrive.
+
+        The result is None if the connection's entry has expired meanwhile.
+        """
+        with self.talk(udp=True) as talk:
+            damage()
+            before = forwarded(self.routers[0])
+            for _ in range(5):
+                talk.client.send(b"secret")
+            if forwarded(self.routers[0]) != before:
+                return None
+            assert self.c.ping("10.0.2.3", count=2, timeout=SLOW) == 2  # behind the datagrams
+            return bool(select.select([talk.server], [], [], 0)[0])
 
     def capture(self) -> None:
         """Collect the frames between node one and the switch."""
@@ -87,7 +115,10 @@ class EncryptedNodes:
     ],
 )
 def test_only_esp_is_on_the_wire(world, network, kind, v6, port, mtu) -> None:
-    """Full-size packets are not fragmented, and Docker's format has Docker's SPIs."""
+    """Also from cached connections.
+
+    Full-size packets are not fragmented, and Docker's format has Docker's SPIs.
+    """
     site = EncryptedNodes(world, network, v6=v6, port=port, in_udp=kind != "esp")
     world.gossip()
     site.capture()
@@ -97,6 +128,9 @@ def test_only_esp_is_on_the_wire(world, network, kind, v6, port, mtu) -> None:
     assert f"mtu {mtu}" in site.a.sh("ip link show dev eth0")
     site.b.call(packets.serve, "10.0.1.3")
     assert site.a.call(packets.fetch, "10.0.1.3", 200_000, timeout=30) == ("10.0.1.2", 200_000)
+    for udp, size in ((False, 5000), (True, mtu - 28)):
+        with site.talk(udp=udp) as talk:
+            assert talk.bypasses(site.routers, size)
     frames = site.frames()
     kinds = wire.kinds(frames, port)
     assert kinds["esp"] + kinds["esp-in-udp"] == kinds[kind] >= 8
@@ -123,13 +157,14 @@ def test_keys_rotate_under_traffic_without_loss(world, network, in_udp, record_p
     site.capture()
     site.a.call(packets.ping_start, "10.0.1.3", 0.01, 30.0)
     site.b.call(packets.ping_start, "10.0.1.2", 0.01, 30.0)
-    for first in range(1, 6):
-        for node in (site.one, site.two):
+    with site.talk(udp=True) as talk:
+        for first, node in itertools.product(range(1, 6), (site.one, site.two)):
             policy = partial(node.sh, "ip xfrm policy")
             before = policy()
             node.plane.set_keys(KEYS[first : first + 3])
             eventually(policy, before.__ne__)
-            assert site.c.ping("10.0.2.3", count=20, timeout=SLOW) == 20
+            assert talk.bypasses(site.routers)
+            assert site.c.ping("10.0.2.3", count=10, timeout=SLOW) == 10
             for container in (site.a, site.b):
                 container.call(packets.ping_await, 3, 30.0)
     results = [site.a.call(packets.ping_stop), site.b.call(packets.ping_stop)]
@@ -318,14 +353,25 @@ DAMAGE = {
 def test_each_layer_protects_without_the_other(
     world: Overlay, network: Any, record_property: Any
 ) -> None:
-    """While no agent runs; the next one repairs both. No keeper holds a socket here."""
+    """For cached packets and others, while no agent runs; the next one repairs both layers.
+
+    No keeper holds a socket here.
+    """
     site = EncryptedNodes(world, network, in_udp=False)
     world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.one = world.kill(site.one)
-    for what, (command, passes) in DAMAGE.items():
-        site.capture()
-        site.one.sh(command)
+
+    def survives(what: str) -> bool:
+        """Check one kind of damage, and return whether the connection was still cached."""
+        command, passes = DAMAGE[what]
+
+        def damage() -> None:
+            site.one.sh(command)
+            site.capture()
+
+        arrives = site.send_cached(damage)
+        assert arrives in {passes, None}, what
         answers = site.a.ping("10.0.1.3", count=5, timeout=2.0 if passes else 0.2)
         kinds = wire.kinds(site.frames())
         record_property(what, (answers, dict(kinds)))
@@ -338,6 +384,10 @@ def test_each_layer_protects_without_the_other(
         assert site.one.plane.check().drift == 0, what
         site.one.stop()
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1, what
+        return arrives is not None
+
+    for what in DAMAGE:
+        assert any(survives(what) for _ in range(ATTEMPTS)), what
 
 
 @pytest.mark.release
@@ -367,7 +417,9 @@ def test_a_killed_agent_loses_no_packet(
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.capture()
     site.a.call(packets.ping_start, "10.0.1.3", 0.01, 30.0)
+    talk = site.talk(udp=True)
     site.one = world.kill(site.one)
+    assert talk.bypasses(site.routers)
     site.one.start()
     if keys_first:
         site.one.plane.set_keys(KEYS[:3])
@@ -376,23 +428,30 @@ def test_a_killed_agent_loses_no_packet(
     assert report.operations == 0
     assert report.failed == ()
     assert site.one.plane.check().drift == 0
+    with talk:
+        assert talk.bypasses(site.routers)
     sent, answered = site.a.call(packets.ping_stop)
     record_property("pings sent and answered", (sent, answered))
     assert sent == answered > 10
     assert wire.kinds(site.frames())[f"vxlan {SECRET}"] == 0
 
 
-def test_a_network_changes_between_plain_and_encrypted(world: Overlay, network: Any) -> None:
+def test_a_network_changes_between_plain_and_encrypted(world, network, request) -> None:
+    """With the same VNI, and a connection that is cached before and after each change."""
     site = EncryptedNodes(world, network)
     world.gossip()
     nodes = (site.one, site.two)
+    talk = site.talk(udp=True)
+    request.addfinalizer(talk.close)
+    assert not site.wiretap.take_leaks()
     for encrypted in (False, True):
         for node in nodes:
             node.plane.put_network(network(1, encrypted=encrypted))
-        world.await_associations()
         if encrypted:
             assert site.wiretap.take_leaks(), "the wiretap notices the unencrypted phase"
+        world.await_associations()
         site.capture()
+        assert talk.bypasses(site.routers)
         assert site.a.ping("10.0.1.3", count=3, timeout=SLOW) == 3
         kinds = wire.kinds(site.frames())
         assert (kinds["esp-in-udp"] > 0) is encrypted
@@ -439,6 +498,8 @@ def test_a_docker_engine_and_a_node_understand_each_other(
     else:
         assert c.ping("10.0.1.2", count=3, timeout=SLOW) == 3
         assert a.ping("10.0.1.4", count=3, size=1408, timeout=SLOW) == 3
+        with Conversation(c.netns, a.netns, "10.0.1.2") as talk:
+            assert talk.bypasses([ours.router(net)], 5000)
     kinds = wire.kinds(theirs.call(packets.finish, "capture"))
     assert kinds["esp"] > 0
     assert kinds[f"vxlan {SECRET}"] == 0
@@ -491,5 +552,6 @@ def test_nodes_behind_one_to_one_nat(world: Overlay, network: Any) -> None:
         site.capture()
         assert site.a.ping("10.0.1.3", timeout=SLOW) == site.b.ping("10.0.1.2", timeout=SLOW) == 1
         assert site.a.call(packets.fetch, "10.0.1.3", 100_000) == ("10.0.1.2", 100_000)
+        site.talk().close()
         assert not wire.kinds(site.frames(), site.port)[f"vxlan {SECRET}"]
         assert node.plane.check().drift == 0

@@ -9,6 +9,9 @@ import re
 import shutil
 import signal
 import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -155,6 +158,8 @@ def test_only_the_documented_ports_are_needed(lab):
             before = site.sending(*PAIR)
             lab.kill("w1")
             site.transfer()
+            with site.talk() as talk:
+                assert site.is_cached(talk, "w1")
             lab.start("w1")
             lab.await_ready("m1", 2)
         assert site.sending(*PAIR) == before
@@ -288,20 +293,62 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(lab, release_without_es
 
 @pytest.mark.release
 def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(lab, previous_release):
-    """Each combination of releases negotiates new keys, also after a downgrade."""
+    """Each combination of releases negotiates new keys, also after a downgrade.
+
+    Release 0.7.0 caches no encrypted connection, and its routers do so only once the operator asks.
+    """
+
+    def fast_path(host):
+        with lab.client(host) as client:
+            return client.info().fast_path
+
     with previous_release.daemons():
         lab.build(PAIR)
     site = connect(lab)
-    with site.without_loss(), site.connections(PAIR) as use_connection:
-        for host in PAIR:
-            releases.upgrade(lab, host)
+    with site.connections(PAIR) as use_connection, site.talk() as talk:
+        with site.without_loss():
+            for host in PAIR:
+                releases.upgrade(lab, host)
+                lab.await_ready("m1", 2)
+                site.rotate_keys()
+                use_connection()
+        eventually(partial(fast_path, "w1"), lambda text: "--no-fast-path" in text, seconds=SECONDS)
+        for is_on in (False, True):
+            releases.stop(lab, "w1")
+            lab.state.config("w1").write_text(f"fast-path = {str(is_on).lower()}\n")
+            lab.start("w1")
+            eventually(partial(fast_path, "w1"), bool, seconds=SECONDS)
+        lab.await_ready("m1", 2)
+        assert site.is_cached(talk, "w1")
+        with site.without_loss(), chatting(talk):
+            releases.downgrade(lab, "w1", previous_release)
             lab.await_ready("m1", 2)
             site.rotate_keys()
             use_connection()
-        releases.downgrade(lab, "w1", previous_release)
-        lab.await_ready("m1", 2)
-        site.rotate_keys()
-        use_connection()
+        assert not site.is_cached(talk, "w1", attempts=3)
+        assert fast_path("w1") == "on"
+        with site.without_loss():
+            releases.upgrade(lab, "w1")
+            lab.await_ready("m1", 2)
+            use_connection()
+
+
+@contextmanager
+def chatting(talk):
+    """Keep a connection in use, and so in the cache."""
+    stop = threading.Event()
+
+    def chat():
+        while not stop.wait(0.02):
+            talk.exchange()
+
+    with ThreadPoolExecutor(1) as pool:
+        chatter = pool.submit(chat)
+        try:
+            yield
+        finally:
+            stop.set()
+        chatter.result()
 
 
 def join_engine(site, engine):

@@ -5,18 +5,26 @@ With ``OVERSWARM_KERNEL=bullseye`` that is Linux 5.10, which lacks it.
 
 from __future__ import annotations
 
+import os
 import platform
+import socket
+import struct
+from ipaddress import ip_address
 from typing import Any
 
 import pytest
-from kernel.test_encryption import PLAIN, SECRET, EncryptedNodes
+from kernel.test_encryption import ATTEMPTS, PLAIN, SECRET, EncryptedNodes, mac_of
 from netns.dataplane import test_fast_path as dataplane
 from netns.fastpath import test_balancer as balancer
 from netns.fastpath import test_mesh as mesh
-from support.namespaces import dataplanes, shell, wire
-from support.namespaces.conversations import Conversation
+from support.namespaces import dataplanes, packets, shell, wire
+from support.namespaces.conversations import Conversation, forwarded
 from support.namespaces.overlay import Overlay
 
+from agent.dataplane.names import vxlan_mac
+from swarm.linux.netns import in_netns
+
+IP_XFRM_POLICY, XFRM_POLICY_OUT = 17, 1
 TOO_OLD = tuple(map(int, platform.release().split(".")[:2])) < (5, 14)
 
 
@@ -26,18 +34,105 @@ def supported() -> None:
         pytest.skip("the fast path needs Linux 5.14")
 
 
-def test_an_encrypted_network_never_takes_it(world: Overlay, network: Any) -> None:
-    """The plain network beside it does, unless the kernel is too old, which the node then says."""
-    site = EncryptedNodes(world, network)
+@pytest.mark.release
+def test_a_kernel_without_it_says_so(world: Overlay, network: Any) -> None:
+    if not TOO_OLD:
+        pytest.skip("needs a kernel before Linux 5.14")
+    site = dataplane.FastPathNodes(world, network)
+    with site.talk() as talk:
+        assert not talk.bypasses(site.routers[:1], attempts=5)
+    assert "Linux 5.14" in site.one.call(dataplanes.plane_fast_path)
+
+
+def _forgery(site: EncryptedNodes, talk: Conversation, vni: int) -> bytes:
+    """Return a frame that differs from the client's packets only in that it is not encrypted."""
+    (source, source_port), (target, port) = talk.client.getsockname(), talk.server.getsockname()
+    addresses = ip_address(source), ip_address(target)
+    udp = struct.pack("!HHHH", source_port, port, 14, 0) + b"forged"
+    pseudo = b"".join(each.packed for each in addresses) + struct.pack("!HH", wire.UDP, len(udp))
+    udp = udp[:6] + struct.pack("!H", wire._sum(pseudo + udp)) + udp[8:]
+    inner = wire._mac("02:42:0a:00:01:03") + wire._mac(vxlan_mac(site.one.vtep, SECRET))
+    inner += b"\x08\0" + wire._ipv4(*addresses, wire.UDP, udp)
+    macs = mac_of(site.one), mac_of(site.two)
+    (frame,) = wire.outer(site.one.vtep, site.two.vtep, macs, site.port, wire.vxlan(vni, inner))
+    return frame
+
+
+def _forgery_arrives(site: EncryptedNodes, vni: int) -> bool:
+    """Return whether a forged packet of a cached connection reaches the server."""
+    for _ in range(ATTEMPTS):
+        with site.talk(udp=True) as talk:
+            frame = _forgery(site, talk, vni)
+            assert talk.bypasses(site.routers)
+            before = forwarded(site.routers[1])
+            with in_netns(site.switch.netns):
+                packets.inject("p2", [frame])
+            talk.client.send(b"end")
+            arrives = talk.server.recv(100) == b"forged"
+            if arrives or forwarded(site.routers[1]) == before:
+                return arrives
+    raise AssertionError("the connection does not stay cached")
+
+
+def _stay_inside_ipsec(world: Overlay, network: Any, *, in_udp: bool) -> None:
+    """The host's programs, which the plain network beside it uses, know nothing of them."""
+    site = EncryptedNodes(world, network, in_udp=in_udp)
+    near = world.attach(site.one, site.secret, "10.0.1.9/24")
     world.gossip()
-    site.capture()
-    with Conversation(site.a.netns, site.b.netns, "10.0.1.3") as talk:
-        assert not talk.bypasses([site.one.router(site.secret)], attempts=5)
+    with Conversation(site.a.netns, near.netns, "10.0.1.9") as talk:
+        assert talk.bypasses(site.routers)
     with Conversation(site.c.netns, site.d.netns, "10.0.2.3") as talk:
-        assert talk.bypasses([site.one.router(site.plain)], attempts=20) != TOO_OLD
-    kinds = wire.kinds(site.frames())
-    assert kinds[f"vxlan {SECRET}"] == 0 < min(kinds["esp-in-udp"], kinds[f"vxlan {PLAIN}"])
-    assert ("Linux 5.14" if TOO_OLD else "on") in site.one.call(dataplanes.plane_fast_path)
+        assert talk.bypasses([site.one.router(site.plain)])
+    assert site.one.call(dataplanes.plane_fast_path) == "on"
+
+    assert not _forgery_arrives(site, SECRET)
+    assert site.two.call(dataplanes.encryption).dropped_in > 0
+    assert not _forgery_arrives(site, PLAIN)
+    site.two.sh("nft flush chain inet overswarm-ipsec input")
+    assert _forgery_arrives(site, SECRET), "only the guard has stopped it"
+
+    # A cached packet keeps its socket, with that socket's owner, mark and IPsec policy. The host
+    # now looks up the route a second time, and only its IPsec policy is left as a guard.
+    site.one.sh(
+        "nft 'table ip t { chain c { type route hook output priority -150; meta mark set 7; }; }';"
+        "nft delete table netdev overswarm-ipsec; nft flush chain inet overswarm-ipsec output"
+    )
+    bypass = bytearray(168)  # struct xfrm_userpolicy_info: allow, without templates
+    struct.pack_into("=H", bypass, 40, socket.AF_INET)
+    bypass[160] = XFRM_POLICY_OUT
+    with site.talk(udp=True) as talk:
+        talk.client.setsockopt(socket.IPPROTO_IP, IP_XFRM_POLICY, bytes(bypass))
+        talk.client.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 0xD0C4E3)
+        os.fchown(talk.client.fileno(), 1000, 1000)
+        assert talk.bypasses(site.routers)
+
+
+def test_cached_connections_stay_inside_ipsec(world, network, supported) -> None:
+    _stay_inside_ipsec(world, network, in_udp=True)
+
+
+@pytest.mark.release
+def test_cached_connections_stay_inside_dockers_format(world, network, supported) -> None:
+    _stay_inside_ipsec(world, network, in_udp=False)
+
+
+@pytest.mark.release
+def test_an_underlay_that_is_not_ethernet(world: Overlay, network: Any, supported: None) -> None:
+    net = network(1)
+    nodes = world.pair(planes=0)
+    for node, (own, other) in zip(nodes, ((1, 2), (2, 1)), strict=True):
+        node.sh(
+            f"ip addr flush dev eth0; ip addr add 198.18.0.{own}/24 dev eth0;"
+            f"ip link add vpn up type ipip local 198.18.0.{own} remote 198.18.0.{other};"
+            f"ip addr add {node.vtep}/24 dev vpn"
+        )
+        node.start()
+        node.plane.put_network(net)
+    a, b = world.attach(nodes[0], net, "10.0.1.2/24"), world.attach(nodes[1], net, "10.0.1.3/24")
+    world.gossip()
+    with Conversation(a.netns, b.netns, "10.0.1.3") as talk:
+        assert talk.bypasses([node.router(net) for node in nodes], 10_000)
+    assert nodes[0].call(dataplanes.plane_fast_path) == "on"
 
 
 @pytest.mark.release

@@ -52,7 +52,8 @@ from agent.dataplane.plan.objects import (
 )
 from agent.dataplane.plan.tunnel_rules import ForeignTunnel
 from agent.dataplane.watch.monitor import Monitor, Notifications, Topic
-from agent.fastpath import UPLINK, FastPath, tracking
+from agent.fastpath import UPLINK, FastPath, Interfaces, tracking
+from agent.fastpath.underlay import is_ethernet
 from agent.linux import conntrack, ethtool, privileges
 from agent.linux.netlink import NetlinkError
 from agent.linux.rtnetlink import LOOPBACK, Link, RouteSocket, delete_link_group, loopback_up
@@ -68,8 +69,6 @@ from swarm.util.ip import IPAddress, IPNetwork
 T = TypeVar("T")
 
 _MAX_CONTEXTS: Final = 64
-_IPV6: Final = Problem(text="the data path address is IPv6, and only IPv4 tunnels are supported")
-_CHECKSUMS: Final = Problem(text="the network card computes wrong checksums for VXLAN packets")
 _DISABLED: Final = Problem(text=FAST_PATH_DISABLED)
 
 
@@ -114,7 +113,7 @@ def find_underlay(address: IPAddress) -> Link | None:
 class Kernel:
     """Creates and removes routers, and reads and changes the kernel objects of each scope.
 
-    Routed, unencrypted networks use the fast path (:mod:`agent.fastpath`). Its cache is flushed
+    Routed networks use the fast path (:mod:`agent.fastpath`). Its cache is flushed
     after every operation in a namespace, even a read. This costs each connection two packets on the
     ordinary path, but no other code has to deal with the cache.
     """
@@ -161,7 +160,7 @@ class Kernel:
         """Return the nftables context of a scope. Must be called in the scope's namespace.
 
         Recently used contexts are cached, because closing one after a deletion delays the next
-        change by 13 ms. The cache is bounded because libnftables is limited to 1024 descriptors.
+        change by 13 ms.
         """
         name = scope.partition("/")[0]
         context = self._nftables.pop(name, None) or Nftables()
@@ -264,6 +263,7 @@ class Kernel:
         """Remove a router with everything in it, if it exists."""
         self._fast.forget_router(name)
         self._deferred.pop(name, None)
+        self._unsealed.forget(name)
         with contextlib.suppress(NotFoundError), self._inside(name), RouteSocket() as netlink:
             # Delete the devices first. The kernel destroys a namespace asynchronously, and the VNIs
             # would stay in use until then.
@@ -278,7 +278,7 @@ class Kernel:
     def remove_routers_directory(self) -> None:
         """Remove the directory of the router namespaces."""
         self._routers.remove_directory()
-        fast_upgrade.remove_marker(self._settings)
+        fast_upgrade.remove_markers(self._settings)
 
     def counters(self, router: str, devices: Iterable[str]) -> VxlanCounters:
         """Return the summed traffic counters of a router's devices."""
@@ -434,10 +434,15 @@ class Kernel:
     # --- the fast path -----------------------------------------------------------------------
 
     def _start_fast_path(self, settings: DataplaneSettings) -> None:
-        self._deferred = fast_upgrade.deferred(settings, self._inspect_routers())
-        veto = _IPV6 if settings.vtep.version == 6 else self._deferred.get(HOST_SCOPE)
+        existing = list(self._inspect_routers())
+        self._deferred = fast_upgrade.deferred(settings, existing)
+        veto = self._deferred.get(HOST_SCOPE) if settings.fast_path else _DISABLED
+        program = next((router.program for router in existing if router.program), None)
         with self._inside(HOST_SCOPE):
-            self._fast.start(self._host, veto if settings.fast_path else _DISABLED)
+            self._fast.start(self._host, veto, program)
+        self._unsealed = fast_upgrade.unsealed(settings, existing, is_loaded=self._fast.is_loaded)
+        self._on_ethernet = True
+        self._follow_underlay(self.underlay())
         for router in self.routers():
             self._equip(router)
         self.check_fast_path()
@@ -477,27 +482,48 @@ class Kernel:
         with contextlib.suppress(SwarmError), self._inside(router), RouteSocket() as netlink:
             links = netlink.links() if self._settings.fast_path else []
             devices = [link for link in links if link.kind == "vxlan"]
-            if any(
-                link.learns or link.source_ports[0] != PLAIN_SOURCE_PORTS[0] for link in devices
-            ):
-                devices = []
-            offloaded = all(ethtool.checksum_offload(link.name) for link in devices)
-            self._fast.put_router(
-                router,
-                vnis={link.vni: link.index for link in devices},
-                ports=[
-                    link.index for link in links if link.name.startswith((PORT_PREFIX, MESH_PEER))
-                ],
-                veto=self._deferred.get(router) if offloaded else _CHECKSUMS,
-            )
+            if not devices or any(link.learns for link in devices):
+                self._fast.put_router(router, None, self._deferred.get(router))
+                return
+            ports = [link.index for link in links if link.name.startswith((PORT_PREFIX, MESH_PEER))]
+            sealed = not self._can_skip_tunnels(router, devices)
+            veto = self._deferred.get(router) or self._unsealed.veto(router, sealed=sealed)
+            interfaces = Interfaces(devices=devices, ports=ports, sealed=sealed)
+            self._fast.put_router(router, interfaces, veto)
+
+    def _can_skip_tunnels(self, router: str, devices: Iterable[Link]) -> bool:
+        """Return whether the BPF programs may do the work of a router's VXLAN devices.
+
+        They cannot encrypt, they write only Ethernet and IPv4 headers, and they leave checksums to
+        the network card. Must be called in the router's namespace.
+        """
+        for device in devices:
+            is_encrypted = device.source_ports[0] != PLAIN_SOURCE_PORTS[0]
+            if is_encrypted or not ethtool.checksum_offload(device.name):
+                return False
+        if self._settings.vtep.version == 6:
+            return False
+        return self._on_ethernet or router in self._unsealed.with_programs
+
+    def _follow_underlay(self, underlay: Link | None) -> bool:
+        """Record whether the underlay is Ethernet, and return whether that has changed."""
+        before = self._on_ethernet
+        if underlay is not None:
+            self._on_ethernet = is_ethernet(underlay)
+            if self._on_ethernet:  # the upgrade had no reason to seal these routers
+                self._unsealed.with_programs.clear()
+        return self._on_ethernet != before
 
     def check_fast_path(self) -> None:
-        """Repair the BPF programs on the underlay interface.
+        """Repair the BPF programs on the underlay interface, and adapt the routers' to its kind.
 
         This does not count as drift, because packets take the ordinary path without them.
         """
         self.expire_resets()
         underlay = self.underlay()
+        if self._follow_underlay(underlay):
+            for router in self.routers():
+                self._equip(router)
         with self._inside(HOST_SCOPE):
             self._fast.put_underlay(underlay)
 

@@ -21,16 +21,17 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from netns.combinations import model
-from netns.combinations.hosts import CombinedCluster
+from netns.combinations.hosts import CombinedCluster, Host
 from netns.combinations.model import PROBES, TRACED, Cluster, Flow, Model, Policy
 from netns.combinations.traffic import Result, Traffic
 
 from agent.dataplane.kernel import path_probe
 from agent.diagnostics import connections
+from agent.fastpath import underlay
 from swarm.process.log import configure
 from swarmctl.diagnose.trace import trace
 from swarmctl.flows.collect import Collector
@@ -44,6 +45,8 @@ LONG_TALK = 20
 """Round trips of a connection that shows which path it takes."""
 ATTEMPTS = 10
 """Of such a connection: an agent may empty the cache at any time."""
+RESETS = 1
+"""Packets of a TCP connection that a host receives even if the handshake skips it."""
 
 
 class Comparison:
@@ -137,8 +140,27 @@ class Comparison:
             if all((packets[host] < LONG_TALK) == is_fast[host] for host in (first, last)):
                 where = "one node" if first == last else "two nodes"
                 self._seen[f"fast path: {path.kind}, {where}"] += is_fast[first] and is_fast[last]
+                if first != last and is_fast[first] and is_fast[last]:
+                    return self._tunnel(path, (hosts[first - 1], hosts[last - 1]))
                 return ""
         return f"{path}: in {LONG_TALK} round trips, the hosts' routers forwarded {packets}"
+
+    def _tunnel(self, path: model.Path, ends: Sequence[Host]) -> str:
+        """A host with sealed routers must receive every packet, and any other no TCP handshake."""
+        on_vpn = self._cluster.on_vpn
+        if len(path.receivers) > 1 or (path.protocol == "tcp" and not underlay.has_tcx()):
+            return ""
+        for _ in range(ATTEMPTS):
+            before = [host.datagrams() for host in ends]
+            self._traffic.attempt([Result(path, 8, LONG_TALK)], PATIENCE)
+            received = {h.number: h.datagrams() - n for h, n in zip(ends, before, strict=True)}
+            most = RESETS if path.protocol == "tcp" else LONG_TALK // 2
+            if all(n >= LONG_TALK if on_vpn[host] else n <= most for host, n in received.items()):
+                for host in received:
+                    kind = "sealed" if on_vpn[host] else "skipped"
+                    self._seen[f"tunnel: {kind}, {path.protocol}"] += 1
+                return ""
+        return f"{path}: in {LONG_TALK} round trips, the hosts' stacks received {received}"
 
     def _names(self, rng: random.Random, expected: Model) -> Iterator[str]:
         for box in self._cluster.boxes:
@@ -214,7 +236,10 @@ def compare(number: int, seeds: list[int], seen: Counter[str]) -> tuple[int, lis
         for seed in seeds:
             if found := list(comparison.differences(random.Random(seed))):
                 policy = Policy.draw(random.Random(seed), cluster)
-                return seed, [*found, *map(repr, (*cluster.apps, cluster.fast_path, policy))]
+                return seed, [
+                    *found,
+                    *map(repr, (*cluster.apps, cluster.fast_path, cluster.on_vpn, policy)),
+                ]
             seen["seeds"] += 1
     return None
 

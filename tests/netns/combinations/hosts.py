@@ -22,7 +22,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from netns.combinations.model import OUTSIDE, PUBLISHED, App, Box, Cluster, Net, Policy, text
-from support.namespaces.conversations import forwarded
+from support.namespaces.conversations import forwarded, statistics
 from support.samples.networks import FakeSession
 
 from agent.dataplane import Dataplane, DataplaneSettings
@@ -165,6 +165,10 @@ class Host:
         routers = NetnsDirectory(self.site.directory / self.node_name / "netns")
         return sum(forwarded(str(routers.path(name))) for name in routers.names())
 
+    def datagrams(self) -> int:
+        """Count the UDP datagrams that its own stack has received, which are tunnel packets."""
+        return statistics(self.netns)["UdpInDatagrams"]
+
     def start(self, coroutine) -> concurrent.futures.Future:
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
@@ -292,11 +296,19 @@ class CombinedCluster:
             ),
         )
         for host in self.hosts:
-            own = _with_length((str(host.vtep), f"2001:db8::{host.number}"))
+            ipv4 = [f"address add {host.vtep}/24 dev eth0"]
+            if self.cluster.on_vpn[host.number]:  # packets still travel through eth0
+                ipv4 = [
+                    "tuntap add vpn mode tun",
+                    f"link set vpn up {mtu}",
+                    f"address add {host.vtep}/32 dev vpn",
+                    "route add 192.0.2.0/24 dev eth0",
+                ]
             _ip(
                 host.netns,
                 *(f"link set {name} up" for name in ("lo", "eth0")),
-                *(f"address add {each} dev eth0" for each in own),
+                *ipv4,
+                f"address add 2001:db8::{host.number}/64 dev eth0",
                 *(f"route add default via {each}" for each in OUTSIDE[::2]),
             )
 

@@ -118,7 +118,8 @@ class Box(NamedTuple):
 class Cluster:
     """Settings that cannot change without replacing containers.
 
-    ``fast_path`` lists the hosts that use the fast path, by number.
+    ``fast_path`` lists the hosts that use the fast path, by number. ``on_vpn`` lists those whose
+    data path address is on an interface that is not Ethernet, which seals their routers.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -138,6 +139,7 @@ class Cluster:
         ]
         self.apps = [self._app(rng, number) for number in range(1, 5)]
         self.boxes = [Box(app, slot + 1) for app in self.apps for slot in range(len(app.hosts))]
+        self.on_vpn = {number: rng.random() < 0.3 for number in self.fast_path}
 
     def _app(self, rng: random.Random, number: int) -> App:
         is_service = number < 4 or rng.random() < 0.4

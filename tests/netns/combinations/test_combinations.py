@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from agent.fastpath import underlay
+
 pytestmark = pytest.mark.long
 
 PASSING = ("container", "virtual", "ingress", "ingress port", "host port", "outside", "gateway")
@@ -14,6 +16,8 @@ EXPECTED = {
     *(f"{kind}: {outcome}" for kind in PASSING for outcome in ("passes", "refused")),
     *("multicast: passes", "other network: dropped", "name: answered", "name: unknown"),
     *("flow: allowed", "flow: audited", "flow: refused", "trace: passes", "trace: fails"),
+    "tunnel: sealed, udp",
+    *(("tunnel: sealed, tcp", "tunnel: skipped, tcp") if underlay.has_tcx() else ()),
     *(
         f"fast path: {kind}, {where}"
         for kind in ("container", "virtual", "ingress port")

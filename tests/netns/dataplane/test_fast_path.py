@@ -30,6 +30,7 @@ from support.waiting import eventually
 
 from agent.dataplane.names import router_mac
 from agent.fastpath import UPLINK, libbpf, tunnels, underlay, uplink_name
+from agent.linux.rtnetlink import RouteSocket
 from agent.places import HOST
 from swarm.linux.netns import in_netns
 from swarm.reports.facts import FAST_PATH_DISABLED
@@ -141,47 +142,9 @@ def test_connections_within_a_node(site: FastPathNodes) -> None:
     site.one.call(dataplanes.plane_nft, site.net.id, "delete table inet t")
 
 
-def _tunnel_packets(site: FastPathNodes) -> int:
-    """Return the number of TCP packets that the hosts' firewalls have seen in their tunnels."""
-    listings = (node.sh("nft list counter ip t seen") for node in (site.one, site.two))
-    return sum(int(text.partition("packets ")[2].split()[0]) for text in listings)
-
-
 def _finish(closer: socket.socket, receiver: socket.socket) -> None:
     closer.shutdown(socket.SHUT_WR)
     assert receiver.recv(1) == b""
-
-
-@pytest.mark.skipif(not underlay.has_tcx(), reason="needs Linux 6.6")
-def test_closing_packets_pass_the_routers_but_not_the_hosts(site: FastPathNodes) -> None:
-    """Each host sees the SYN and its answer, and the server's host also the handshake's ACK."""
-    is_tcp = ("@th,224,16 0x0800 @th,312,8 6", "@th,224,16 0x86dd @th,288,8 6")
-    rules = "".join(f"udp dport 4789 {match} counter name seen; " for match in is_tcp)
-    chains = "".join(
-        f"chain c-{hook} {{ type filter hook {hook} priority 0; {rules}}}; "
-        for hook in ("input", "output")
-    )
-    for node in (site.one, site.two):
-        node.sh(f"nft 'table ip t {{ counter seen {{ }}; {chains}}}'")
-
-    def is_cheap(address: str) -> bool:
-        seen = _tunnel_packets(site)
-        with site.talk(address) as talk:
-            talk.exchange()
-            before = [forwarded(router) for router in site.routers]
-            _finish(talk.client, talk.server)
-            _finish(talk.server, talk.client)
-        for router, count in zip(site.routers, before, strict=True):
-            eventually(partial(forwarded, router), lambda now, count=count: now >= count + 3)
-        return _tunnel_packets(site) - seen == 5
-
-    for offloads in (True, False):
-        for host in (site.one, site.two, site.a, site.b):
-            set_offloads(host.netns, "eth0", on=offloads)
-        for address in (B, B6):
-            wait_until(partial(is_cheap, address), seconds=20, what="the hosts see more packets")
-    for container in (site.a, site.b):
-        assert [statistics(container.netns)[name] for name in ERRORS] == [0] * len(ERRORS)
 
 
 @long
@@ -447,8 +410,8 @@ def test_no_datagram_is_lost_across_restarts(site: FastPathNodes) -> None:
             assert site.one.call(dataplanes.plane_fast_path) == f"off: {FAST_PATH_DISABLED}"
             assert "overswarm" not in site.one.sh("tc filter show dev eth0 ingress")
             assert UPLINK not in site.one.in_router(site.net, "ip link")
-            with in_netns(site.routers[0]):
-                assert not any(tunnels.program_ids(dict(socket.if_nameindex())).values())
+            with in_netns(site.routers[0]), RouteSocket() as netlink:
+                assert not any(tunnels.program_ids(netlink, dict(socket.if_nameindex())).values())
             site.restart(site.one, fast_path=True)
         finally:
             stop.set()
@@ -504,11 +467,6 @@ def test_a_node_says_why_it_uses_the_ordinary_path(world: Overlay, network: Any)
             assert not talk.bypasses(site.routers[:1], attempts=5)
         return site.one.call(dataplanes.plane_fast_path)
 
-    assert "IPv6" in reason(FastPathNodes(world, network, v6=True))
-    world.endpoints.clear()
-    for node in world.nodes:
-        node.plane.destroy()
-        node.stop()
     site = FastPathNodes(world, network)
     site.one.sh("tc qdisc del dev eth0 clsact; tc qdisc add dev eth0 ingress")
     site.one.plane.check()

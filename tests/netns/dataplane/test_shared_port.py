@@ -69,7 +69,10 @@ def test_a_stateful_firewall_admits_many_connections_with_few_entries(world, rul
     for _ in range(200):
         client.call(packets.fetch, "10.0.1.3")
     entries = two.sh("cat /proc/net/nf_conntrack").count("dport=4789 ")
-    assert names.SOURCE_PORTS_IN_USE < entries <= 2 * names.SOURCE_PORTS_IN_USE
+    hosts_see_handshakes = v6 or not world.fast_path
+    fewest = names.SOURCE_PORTS_IN_USE if hosts_see_handshakes else 0
+    # Recent kernels include the end of a device's range.
+    assert fewest < entries <= 2 * (names.SOURCE_PORTS_IN_USE + 1)
 
 
 @pytest.mark.parametrize("v6", [False, True])
