@@ -40,6 +40,7 @@ _OF_WORKLOAD = re.compile(rf"\b(10(\.\d+){{3}}|{'|'.join(map(str, _PORTS))})\b")
 _KEPT = re.compile(
     r"""
     gwbridge | ^state/flows\.json$ | ^run/(engineapi\.pid|service-names)$  # created on first use
+    | ^run/(keeper\.json|stopped-tasks)$  # rewritten as tasks come and go
     | ^run/keeper\.sock$  # created when the keeper first stands in
     | ^state/network-keys\.json$ | ^run/manager/raft\.sock$  # of a former manager; the next one replaces them
     | ^the\ link\ 'veth[0-9a-f]{7}'  # Docker's own, which it forgets when it is killed
