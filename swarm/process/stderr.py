@@ -21,6 +21,9 @@ from swarm.util.disk import PATIENCE
 MAX_BACKLOG: Final = 4 << 20
 """Maximum number of bytes that wait to be written. Further messages are counted and dropped."""
 
+LINGER: Final = 1.0
+"""Seconds after which an idle writer thread ends, so that a quiet process does not keep one."""
+
 log = structlog.get_logger(component="log")
 
 
@@ -32,7 +35,7 @@ class BackgroundStream(io.TextIOBase):
         self._changed = threading.Condition()
         self._backlog = bytearray()
         self._dropped = 0
-        threading.Thread(target=self._write_backlog, name="stderr", daemon=True).start()
+        self._has_writer = False
 
     def fileno(self) -> int:
         return self._descriptor
@@ -48,7 +51,17 @@ class BackgroundStream(io.TextIOBase):
             else:
                 self._backlog += data
             self._changed.notify_all()
+            if not self._has_writer:
+                self._start_writer()
         return len(text)
+
+    def _start_writer(self) -> None:
+        try:
+            threading.Thread(target=self._write_backlog, name="stderr", daemon=True).start()
+            self._has_writer = True
+        except RuntimeError:  # The interpreter is exiting, or the process has too many threads.
+            with contextlib.suppress(OSError):
+                del self._backlog[: os.write(self._descriptor, self._backlog)]
 
     def drain(self, seconds: float = PATIENCE) -> None:
         """Wait up to ``seconds`` until everything has been written."""
@@ -58,7 +71,9 @@ class BackgroundStream(io.TextIOBase):
     def _write_backlog(self) -> None:
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._backlog)
+                if not self._changed.wait_for(lambda: self._backlog or self._dropped, LINGER):
+                    self._has_writer = False
+                    return
                 # Other processes share the descriptor, and a pipe keeps only short writes whole.
                 line = self._backlog[: self._backlog.find(b"\n") + 1 or None]
             written = len(line)

@@ -3,9 +3,12 @@
 import os
 import subprocess
 import sys
+import threading
 
 from structlog.testing import capture_logs
+from support.waiting import eventually
 
+from swarm.process import stderr
 from swarm.process.stderr import MAX_BACKLOG, BackgroundStream
 
 LINE = "x" * 1023 + "\n"
@@ -26,6 +29,19 @@ def test_a_blocked_log_keeps_whole_messages_up_to_its_limit_and_counts_the_rest(
     assert [(event["event"], event["messages"]) for event in events] == [
         ("log.dropped", count - kept)
     ]
+
+
+def test_a_quiet_log_keeps_no_thread(monkeypatch):
+    monkeypatch.setattr(stderr, "LINGER", 0.001)
+    before = set(threading.enumerate())
+    reader, writer = os.pipe()
+    stream = BackgroundStream(writer)
+    with os.fdopen(reader) as pipe:
+        for _ in range(2):
+            stream.write(LINE)
+            assert pipe.readline() == LINE
+            eventually(lambda: set(threading.enumerate()) - before, set())
+    os.close(writer)
 
 
 def test_the_last_messages_are_written_before_the_process_exits():
