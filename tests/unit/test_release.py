@@ -33,5 +33,5 @@ def test_this_release_works_with_itself() -> None:
 
 def test_this_release_accepts_every_earlier_one() -> None:
     """A manager checks which release wrote its log, so a refusal would lock out stored data."""
-    for theirs in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"):
+    for theirs in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"):
         require_compatible("m1", theirs)
