@@ -93,6 +93,21 @@ def test_networks_that_are_created_in_turn_get_different_subnets(hosts: Engines)
     await_reservation(hosts, "w1", overlays[-1], exists=False)
 
 
+def test_a_chosen_subnet_inside_an_overlay_leaves_the_rest_reserved(hosts: Engines) -> None:
+    docker(hosts, "m1", "network", "create", "-d", "overlay", "--subnet", "0.0.0.0/22", "wide")
+    (wide,) = subnets(hosts, "m1", "wide")
+    inner = next(wide.subnets(new_prefix=24))
+    docker(hosts, "m1", "network", "create", "--subnet", str(inner), "inner")
+    await_reservation(hosts, "m1", inner, exists=False)
+    created = []
+    while not created or created[-1] < wide:  # Docker first fills the gaps below it
+        hosts.docker("m1", "network", "create", name := f"filler{len(created)}")
+        created += subnets(hosts, "m1", name)
+    assert_disjoint([wide, *created])
+    docker(hosts, "m1", "network", "rm", "inner", *(f"filler{n}" for n in range(len(created))))
+    docker(hosts, "m1", "network", "rm", "wide")
+
+
 def test_a_local_network_avoids_the_ipv6_subnet_of_an_overlay(hosts: Engines) -> None:
     hosts.cluster.network("six", "--ipv6", "--subnet", "fd00:5::/63")
     for name in ("local-six", "other-six"):
@@ -140,4 +155,4 @@ def test_an_overlap_is_explained_and_its_remedy_works(hosts: Engines) -> None:
     assert_disjoint(
         subnets(hosts, "m1", "ingress", "app") + subnets(hosts, "w1", "docker_gwbridge")
     )
-    assert "overlaps" not in hosts.cluster.attempt("m1", "doctor").stdout
+    assert remedy not in " ".join(hosts.cluster.attempt("m1", "doctor").stdout.split())
