@@ -113,7 +113,8 @@ class ManagerClient:
             answer = await control_pb2_grpc.ControlStub(channel).ListClusters(
                 control_pb2.ListClustersRequest(), timeout=LIST_TIMEOUT
             )
-        return answer.clusters[0]
+        cluster: objects_pb2.Cluster = answer.clusters[0]
+        return cluster
 
     async def apply_settings(self, settings: bytes) -> None:
         """Change the settings of the cluster that are set in a serialized ``ClusterSpec``."""
