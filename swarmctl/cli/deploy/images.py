@@ -13,7 +13,7 @@ from swarm.api.docker.swarmkit.types_pb2 import Platform
 from swarm.client import Client
 from swarm.docker.convert import Json
 from swarm.errors import NotFoundError, SwarmError
-from swarm.images.reference import is_swarm_image
+from swarm.images.reference import Reference, is_swarm_image, parse
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.printing.output import print_warning
@@ -120,9 +120,25 @@ class Images:
     def local_image(self, compose: Compose, key: str) -> str:
         """Return the name of a service's image in this node's engine, after a pull if necessary."""
         name = self._local_name(key)
-        if self._inspect(name) is None and self._pinned[key].is_in_registry:
+        pinned = self._pinned[key]
+        if not is_swarm_image(name) and self._inspect(name) is not None:
+            return name
+        if is_swarm_image(pinned.reference):
+            return self._local_copy(parse(pinned.reference))
+        if pinned.is_in_registry:
             compose.pull(key)
         return name
+
+    def _local_copy(self, reference: Reference) -> str:
+        """Return the name of a swarm image that this node has fetched or pushed."""
+        for name in (reference.local_tag, f"sha256:{reference.digest}"):
+            if self._inspect(name) is not None:
+                return name
+        # In containerd's image store, the original has another ID, so compare its content.
+        name = reference.name
+        if self._inspect(name) is not None and reference_of(self.client, name) == str(reference):
+            return name
+        raise NotFoundError(f"this node lacks the image {reference}")
 
     def _local_name(self, key: str) -> str:
         pinned = self._pinned.get(key)
