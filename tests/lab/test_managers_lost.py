@@ -207,6 +207,7 @@ def test_a_lost_quorum_is_restored_by_force_new_cluster(managers: Cluster) -> No
     """Two of three are gone for good: every answer says so until the last one goes on alone."""
     lab = managers.lab
     managers.swarm("m1", "network", "create", "--attachable", "kept")
+    managers.swarm("m1", "update", "--task-history-limit", "9")
     last, *gone = MANAGERS
     for host in gone:
         lab.kill(host)
@@ -223,7 +224,14 @@ def test_a_lost_quorum_is_restored_by_force_new_cluster(managers: Cluster) -> No
     )
     assert "lose the consensus" in managers.refused(last, "leave")
     address = lab.state.require(last).address
-    managers.swarm(last, "init", "--force-new-cluster", "--advertise-addr", address)
+    options = (f"--advertise-addr={address}", "--cert-expiry=1m", "--snapshot-interval=7000")
+    recovery = managers.attempt(last, "init", "--force-new-cluster", *options)
+    assert recovery.returncode == 0, recovery.stderr
+    assert "Warning: the swarm keeps its certificate settings: minimum" in recovery.stderr
+    with lab.client(last) as client:
+        spec = client.cluster().spec
+    assert spec.raft.snapshot_interval == 7000
+    assert spec.orchestration.task_history_retention_limit == 9, "it was not given, so it stays"
     await_managers(lab, last, 1)
     assert "kept" in managers.swarm(last, "network", "ls")
     for host in gone:
