@@ -56,6 +56,8 @@ def _shared_volumes(stack: Stack, cluster: ClusterState) -> Iterator[list[Seed]]
     """Yield the users of each volume that may be empty, and for which their order matters."""
     volumes: dict[str, list[Seed]] = {}
     for service in stack.services.values():
+        if service.spec.HasField("replicated") and not service.spec.replicated.replicas:
+            continue  # Compose creates no container for it.
         for mount in mounts_of(service.spec):
             if mount.type == specs_pb2.MOUNT_TYPE_VOLUME and "{{" not in mount.source:
                 volumes.setdefault(mount.source, []).append(Seed(service, mount))

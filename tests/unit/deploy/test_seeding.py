@@ -48,6 +48,7 @@ def seeded(stack, cluster):
         ({"init": user("app", "/www", volume={"nocopy": True})}, ["app"]),
         ({"init": user("app", "/www")}, []),
         ({"init": {"image": "tools"}}, []),
+        ({"idle": user("other", "/www") | {"scale": 0}}, ["init", "app"]),
     ],
 )
 def test_containers_are_created_in_advance_if_their_order_matters(cluster, services, expected):
