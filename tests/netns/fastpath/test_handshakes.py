@@ -168,6 +168,7 @@ def _is_syn(frame: bytes) -> bool:
     return frame[62:64] == b"\x08\0" and frame[73] == socket.IPPROTO_TCP and frame[97] == 0x02
 
 
+@pytest.mark.release
 def test_connections_spread_over_the_devices_source_ports(site: FastPathNodes) -> None:
     """Links and CPUs are chosen by them."""
     _warm_up(site)

@@ -88,6 +88,7 @@ def test_connections_skip_only_the_routers(site: FastPathNodes, tcx: bool) -> No
         assert not talk.bypasses(site.routers[:1], attempts=3)
 
 
+@pytest.mark.release
 def test_the_hosts_firewall_sees_every_packet(site: FastPathNodes) -> None:
     """No agent empties the cache here."""
     site.one.stop()
@@ -120,6 +121,7 @@ def test_an_entry_admits_no_frame_that_the_router_would_refuse(site: FastPathNod
             assert not arrives or talk.client.recv(100) == b"end"
 
 
+@pytest.mark.release
 def test_subnets_with_different_vnis(world: Overlay) -> None:
     net = network_of(1, "10.0.1.0/24", "10.0.2.0/24")
     one, two = world.pair(net, v6=True)
@@ -185,6 +187,7 @@ def test_an_upgrade_defers_it_for_routers_in_use(site: FastPathNodes) -> None:
             assert talk.bypasses(site.routers)
 
 
+@pytest.mark.release
 def test_an_upgrade_without_tcx_keeps_the_programs_on_a_vpn(world: Overlay) -> None:
     """Release 0.7.0 cached connections within a node there. Sealing would need a qdisc."""
     site = FastPathNodes(world, network_of)
