@@ -2,8 +2,8 @@
 
 They need IPVS or ESP, which Debian's stock kernel has. The machine has one core with AES
 instructions, and its clock advances one nanosecond per instruction. So the rates are per billion
-instructions, include the packets that the kernel leaves to ``ksoftirqd``, and do not depend on the
-host's load. Instructions differ in cost, so the ratios are estimates for real hardware.
+instructions, and include the packets that the kernel leaves to ``ksoftirqd``. The host's load only
+counts while the machine is idle. Instructions differ in cost, so the ratios are estimates.
 
 Every host runs an engine, and so has its firewall rules. The encrypted networks are created last,
 so that their IPsec policies do not affect the other paths.
