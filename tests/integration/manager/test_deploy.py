@@ -321,7 +321,15 @@ STEPS = {
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", FAULTS)
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "response lost",
+        "delayed",
+        pytest.param("request lost", marks=pytest.mark.release),
+        pytest.param("repeated", marks=pytest.mark.release),
+    ],
+)
 async def test_every_kind_of_step_happens_once_whichever_call_fails(site, swarm, monkeypatch, kind):
     assert {action for _, _, action, _ in STEPS.values()} >= set(Action)
     monkeypatch.setattr("swarmctl.cli.deploy.rollout.MAX_POLL_INTERVAL", 0.05)
