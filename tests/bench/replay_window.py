@@ -24,7 +24,7 @@ from bench.encrypted import KEYS
 from bench.ipvs import run_emulated
 from bench.table import Row, SkippedError
 
-SECONDS = 20
+SECONDS = 10
 CPUS = 2
 
 
