@@ -53,11 +53,14 @@ def settle(hosts):
     """Wait until all tasks run, and are the only backends and names on both networks."""
 
     def problems():
-        names = running(hosts)
-        wanted = sorted(2 * [(name, True) for name in names])
+        own = {host: announced.task_processes(hosts.engines[host]) for host in HOSTS}
+        names = {name for host in HOSTS for name in own[host]}
+        on_ingress = sorted((name, True) for name in names)
         found = [] if len(names) == TASKS else [f"running: {names}"]
         for host in HOSTS:
-            if (known := table(hosts, host)) != wanted:
+            # A node without tasks leaves their network.
+            wanted = [sorted(2 * on_ingress)] + ([] if own[host] else [on_ingress])
+            if (known := table(hosts, host)) not in wanted:
                 found.append(f"{host} has {known}, but {names} run")
         return found
 
