@@ -64,6 +64,9 @@ def random_object(kind: type[Any], rng: random.Random) -> Any:
         members = [name for name in content if name.rstrip("_") in {f.name for f in union.fields}]
         chosen = rng.choice(members)
         content.update({name: None for name in members if name != chosen})
+    for field in dataclasses.fields(kind):
+        if "secret" in field.metadata:  # It is never encoded.
+            content[field.name] = None
     return kind(**content)
 
 
@@ -76,6 +79,11 @@ def test_decoding_reverses_encoding(kind: type[Any], seed: int) -> None:
     decoded = codec.loads(kind, encoded)
     assert decoded == value
     assert codec.dumps(decoded) == encoded
+
+
+def test_the_key_of_a_keeper_is_never_encoded() -> None:
+    status = model.NodeStatus(keeper=model.KeeperContact(address="192.0.2.1", key=b"key"))
+    assert codec.dumps(status) == codec.dumps(model.NodeStatus())
 
 
 def test_network_is_encoded_as_in_go() -> None:

@@ -207,7 +207,7 @@ async def test_server_that_does_not_answer(
     async with plain_server(lambda reader, _: reader.read()) as target, dial(worker) as dialer:
         error = await failure(dialer, target)
         assert error.fault is TlsFault.TIMEOUT
-        assert "no answer" in str(error)
+        assert "accepts connections, but has not answered" in str(error)
 
 
 async def test_invalid_host_name(dial: Dial, worker: Credentials) -> None:

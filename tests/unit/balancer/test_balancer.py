@@ -40,6 +40,9 @@ class FakeDataplane:
     def list_table(self, family: str, name: str) -> None:
         pass
 
+    def has_table(self, family: str, name: str) -> bool:
+        return False
+
     def script(self, table: str) -> str:
         return ""
 

@@ -49,6 +49,9 @@ class FakeKernel:
             self.keeper.put("net", *update)
         return self.commands
 
+    def has_table(self, family: str, name: str) -> bool:
+        return self.list_table(family, name) is not None
+
     def list_table(self, family: str, name: str) -> list[object] | None:
         return [] if self.chains else None
 

@@ -33,8 +33,10 @@ def test_why_a_node_lacks_a_feature(labels, reason):
 
 
 @pytest.mark.parametrize("feature", Feature)
-def test_this_release_has_every_feature(feature):
-    assert lacks(node("a", CURRENT).description, feature) is None
+def test_this_release_has_every_feature_except_the_stop_lists(feature):
+    """A leader of 0.7 would expect a node with that feature to stop tasks by itself."""
+    is_lacking = lacks(node("a", CURRENT).description, feature) is not None
+    assert is_lacking == (feature is Feature.STOP_LEASE)
 
 
 def test_the_refusal_names_three_nodes_and_counts_the_rest():
