@@ -30,7 +30,7 @@ from swarm.contract import VXLAN_PORT
 from swarm.errors import HostError
 from swarm.linux import userns
 from swarm.linux.netns import NetnsDirectory, in_new_netns, own_netns
-from swarm.linux.nftables import Nftables
+from swarm.linux.nftables import Nftables, NftablesError
 
 _ADDRESS: Final = IPv4Address("192.0.2.1")
 _ADDRESS6: Final = IPv6Address("2001:db8::1")
@@ -145,19 +145,19 @@ def has_egress_hook(*, filter_only: bool = False) -> bool:
     """
     if not filter_only and not privileges.can_rewrite_headers():
         return False
-    return not _try(lambda: _run(_EGRESS))
+    return _accepts(_EGRESS)
 
 
 @functools.cache
 def has_timeout_policies() -> bool:
     """Return whether rules can set a connection's timeouts (``CONFIG_NF_CONNTRACK_TIMEOUT``)."""
     commands = replace_commands(timeouts.host_table(udp_policy=True), {})
-    return not _try(lambda: _run("\n".join(commands)))
+    return _accepts("\n".join(commands))
 
 
 @functools.cache
 def can_copy_packets() -> bool:
-    return not _try(lambda: _run(multicast.PROBE))
+    return _accepts(multicast.PROBE)
 
 
 @functools.cache
@@ -193,6 +193,25 @@ def _try(probe: Callable[[], object]) -> HostError | OSError | None:
     except (HostError, OSError) as error:
         return error
     return None
+
+
+def _accepts(commands: str) -> bool:
+    """Return whether nftables accepts commands in a temporary namespace.
+
+    Raises:
+        HostError: libnftables has given no answer, which says nothing about the kernel.
+    """
+    try:
+        with in_new_netns():
+            nft = Nftables()
+    except (HostError, OSError):
+        return False
+    with nft:
+        try:
+            nft.run(commands)
+        except NftablesError:
+            return False
+    return True
 
 
 def _mount_namespace() -> None:
