@@ -41,7 +41,7 @@ class Answer(NamedTuple):
 
     Attributes:
         lease: the seconds for which the managers should wait for the daemon, or 0 after a crash.
-        running: for each task of the order, whether its process still exists.
+        running: for each task of the order, whether it still runs.
     """
 
     lease: int

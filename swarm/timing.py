@@ -118,6 +118,9 @@ KEEPER_TIMEOUT: Final = 3.0
 MIN_HOST_SILENCE: Final = 10.0
 """Least time without an answer after which that host is dead, however short the period is."""
 
+KILL_TIMEOUT: Final = 10.0
+"""How long a task has to exit after SIGKILL, before it is replaced anyway. Its disk may hang."""
+
 AFFINITY_HOLD: Final = 38.0
 """Time for which clients with affinity stay with the tasks of a peer that gossip has lost."""
 

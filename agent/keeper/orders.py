@@ -5,6 +5,7 @@ Times are those of the monotonic clock, which all processes of a host share.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -12,6 +13,7 @@ from typing import Protocol
 from swarm import keeper_protocol
 from swarm.errors import WireError
 from swarm.keeper_protocol import Answer
+from swarm.timing import KILL_TIMEOUT
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +82,8 @@ class StopOrders:
             for task_id, task in briefing.tasks.items()
             if task_id in signalled
         }
+        self._give_up_at: dict[str, float] = {}
+        self._ended: set[str] = set()
 
     @property
     def next_kill(self) -> float | None:
@@ -97,9 +101,16 @@ class StopOrders:
         return keeper_protocol.encode_answer(key, datagram, Answer(self._briefing.lease, running))
 
     def _stop(self, task_id: str, now: float) -> bool:
-        """Begin to stop a task, unless that has begun. Return whether it is still running."""
+        """Begin to stop a task, unless that has begun. Return whether it is still running.
+
+        A process that outlives SIGKILL counts as ended, as it does for the daemon. An ended task is
+        remembered, because the search for a missing process reads all of /proc.
+        """
         task = self._briefing.tasks[task_id]
+        if task_id in self._ended or now >= self._give_up_at.get(task_id, math.inf):
+            return False
         if not task.container_id or not self._processes.is_running(task):
+            self._ended.add(task_id)
             return False
         if task_id not in self._signalled:
             self._signalled.add(task_id)
@@ -113,4 +124,5 @@ class StopOrders:
         for task_id, kill_at in tuple(self._kill_at.items()):
             if kill_at <= now:
                 del self._kill_at[task_id]
+                self._give_up_at[task_id] = kill_at + KILL_TIMEOUT
                 self._processes.send_signal(self._briefing.tasks[task_id], "KILL")

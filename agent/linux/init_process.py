@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Final
 
 from swarm.linux import libc
+from swarm.timing import KILL_TIMEOUT
 
 POLL: Final = 0.1
-KILL_TIMEOUT: Final = 10.0
-"""How long a process has to exit after SIGKILL, in seconds. A hung file system can delay it."""
+NULL_SIGNAL: Final = "0"
+"""A stop signal that the process does not receive."""
 
 _CONTAINER_ID: Final = re.compile(r"[0-9a-f]{64}")
 

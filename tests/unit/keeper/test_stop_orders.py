@@ -108,3 +108,21 @@ def test_managers_refuse_a_short_key_and_a_host_name(address, key):
 def test_the_largest_order_fits_the_smallest_packet_and_has_a_shorter_answer():
     order = encode_order(KEY, bytes(16), ["t1"] * MAX_TASKS)
     assert len(keeper()[0].answer_untrusted(order, 0)) < len(order) == MAX_ORDER < 1280 - 48
+
+
+def test_a_process_that_outlives_sigkill_does_not_hold_back_its_replacement():
+    orders, _ = keeper({"t1": 100})
+    assert ask(orders, ["t1"], 1000).running == (True,), "it has not been killed yet"
+    orders, _ = keeper({"t1": 100})
+    orders.kill_overdue(130)
+    assert ask(orders, ["t1"], 139).running == (True,)
+    assert ask(orders, ["t1"], 140).running == (False,)
+
+
+def test_a_repeated_order_does_not_search_for_an_ended_task_again():
+    orders, processes = keeper()
+    searches = []
+    processes.is_running = searches.append  # Each would read all of /proc.
+    for now in range(3):
+        assert ask(orders, ["t1"], now).running == (False,)
+    assert len(searches) == 1
