@@ -151,11 +151,23 @@ class TaskContainer(Protocol):
         unless ``should_stop`` returns true.
         """
 
-    async def stop(self, grace: float) -> None:
-        """Send the command its stop signal, and kill it after ``grace`` seconds."""
+    async def stop(self, grace: float, before_signal: Callable[[], None] = lambda: None) -> None:
+        """Send the command its stop signal, and kill it after ``grace`` seconds.
 
-    async def stop_directly(self, grace: float) -> bool:
-        """Stop the command without a container engine. Return False if it is still running."""
+        ``before_signal`` is called at the last moment, after any wait for the engine.
+        """
+
+    async def stop_directly(
+        self,
+        grace: float,
+        before_signal: Callable[[], None] = lambda: None,
+        *,
+        is_signalled: bool = False,
+    ) -> bool:
+        """Stop the command without a container engine. Return False if it is still running.
+
+        If it ``is_signalled`` already, it is only killed after ``grace`` seconds.
+        """
 
     async def disconnect(self) -> None:
         """Release the resources that keep the container's network alive after it has exited."""

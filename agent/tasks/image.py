@@ -17,6 +17,7 @@ from urllib.parse import quote
 from agent.engines.adapter import Adapter
 from agent.engines.detect import SOCKETS, TASK_LABEL, EngineVersion
 from agent.engines.host import EngineState
+from agent.linux.init_process import NULL_SIGNAL
 from agent.runtime.logs import LogLine
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import CommandError, State
@@ -434,7 +435,7 @@ class ImageContainer:
         """Return whether the engine sends no event when the container first becomes healthy."""
         return version.podman or (self._start_checks is not None and not version.has_start_interval)
 
-    async def stop(self, grace: float) -> None:
+    async def stop(self, grace: float, before_signal: Callable[[], None] = lambda: None) -> None:
         if not self._id:
             return
         if self._restarts.may_return:
@@ -443,6 +444,7 @@ class ImageContainer:
         seconds = max(round(grace), 0)
         while self.observed is None or not self.observed.state.over:
             await self._engine.up()
+            before_signal()
             try:
                 query = {"t": str(seconds)}
                 await self._call("POST", "stop", query=query, timeout=seconds + STOP_TIMEOUT)
@@ -456,7 +458,13 @@ class ImageContainer:
                     raise
                 return
 
-    async def stop_directly(self, grace: float) -> bool:
+    async def stop_directly(
+        self,
+        grace: float,
+        before_signal: Callable[[], None] = lambda: None,
+        *,
+        is_signalled: bool = False,
+    ) -> bool:
         if self.observed is not None and self.observed.state.over:
             return True
         container_id = self._id
@@ -468,7 +476,8 @@ class ImageContainer:
         configured = specs.container_of(self._task.spec).stop_signal
         stop_signal = (self.observed and self.observed.stop_signal) or configured
         with contextlib.closing(process):
-            return await process.stop(stop_signal, grace)
+            before_signal()
+            return await process.stop(NULL_SIGNAL if is_signalled else stop_signal, grace)
 
     async def disconnect(self) -> None:
         self._restarts.end()

@@ -94,11 +94,21 @@ class ProcessContainer:
     async def wait(self) -> None:
         await self._runtime.wait(self._id)
 
-    async def stop(self, grace: float) -> None:
+    async def stop(self, grace: float, before_signal: Callable[[], None] = lambda: None) -> None:
+        before_signal()
         await self._runtime.stop(self._id, grace=grace)
 
-    async def stop_directly(self, grace: float) -> bool:
-        await self.stop(grace)
+    async def stop_directly(
+        self,
+        grace: float,
+        before_signal: Callable[[], None] = lambda: None,
+        *,
+        is_signalled: bool = False,
+    ) -> bool:
+        if is_signalled:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self.wait(), grace)
+        await self.stop(0 if is_signalled else grace, before_signal)
         return True
 
     async def disconnect(self) -> None:

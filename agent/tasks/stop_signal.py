@@ -29,6 +29,7 @@ class StopSignal:
     ) -> None:
         self._sent_at = sent_at
         self._record = record
+        self._is_recorded = False
 
     @property
     def was_sent(self) -> bool:
@@ -38,8 +39,7 @@ class StopSignal:
     async def stop(self, container: TaskContainer, grace: float) -> None:
         """Stop a container, or wait for the end of the stop that has begun."""
         if self._sent_at is None:
-            self._record(time.monotonic())
-            await container.stop(grace)
+            await container.stop(grace, self._record_once)
             return
         while (left := self._sent_at + grace + KILL_MARGIN - time.monotonic()) > 0:
             observed = await container.observe(patient=True)
@@ -47,3 +47,15 @@ class StopSignal:
                 return
             await asyncio.sleep(min(left, POLL))
         await container.stop(0)
+
+    async def stop_directly(self, container: TaskContainer, grace: float) -> bool:
+        """Like :meth:`stop`, but without the engine. Return False if the command still runs."""
+        if self._sent_at is None:
+            return await container.stop_directly(grace, self._record_once)
+        left = max(self._sent_at + grace - time.monotonic(), 0)
+        return await container.stop_directly(left, is_signalled=True)
+
+    def _record_once(self) -> None:
+        if not self._is_recorded:
+            self._is_recorded = True
+            self._record(time.monotonic())

@@ -214,7 +214,7 @@ class ServiceTask:
             with self._cleaning_up():
                 await self._drain(asyncio.get_running_loop().create_future())
         self._networks.set_stage(self._id, Stage.DRAINING)
-        if not await self.container.stop_directly(self._grace):
+        if not await self._stop_signal.stop_directly(self.container, self._grace):
             reason += "; the container was killed and disconnected, but has not exited yet"
         self._withdraw()
         self._report(TaskState.SHUTDOWN, reason)
@@ -244,7 +244,7 @@ class ServiceTask:
         """
         if self._may_run:
             with self._cleaning_up():
-                await self.container.stop_directly(self._grace)
+                await self._stop_signal.stop_directly(self.container, self._grace)
 
     @property
     def _may_run(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import signal
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -21,6 +22,7 @@ from support.waiting import until
 from agent.config import Options
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
+from agent.linux.init_process import InitProcess
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
 from agent.supervision import first_of
@@ -29,6 +31,7 @@ from agent.tasks.host import ImageHost
 from agent.tasks.image import ImageContainer
 from agent.tasks.outage import OutageGuard
 from agent.tasks.restart import RestartWatch
+from agent.tasks.stop_signal import StopSignal
 from agent.tasks.task import ServiceTask, TaskTiming
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import PreconditionError, UnavailableError
@@ -512,6 +515,42 @@ async def test_a_live_process_outlasts_an_outage_until_it_must_stop(engine, imag
     guard.forget_process()
     await process.communicate(b"\n")
     assert orders == []
+
+
+@pytest.mark.parametrize("was_sent", [False, True])
+async def test_a_task_gets_one_stop_signal_without_its_engine(images, monkeypatch, was_sent):
+    monkeypatch.setattr("agent.tasks.outage.MIN_OUTAGE", 0)
+    images.session.heartbeat_period = 0
+    process = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
+    directory = Path(f"/proc/{process.pid}")
+    monkeypatch.setattr(InitProcess, "find", lambda _: InitProcess.open(directory, ""))
+    reports, records = [], []
+    status = TaskStatus(state=TaskState.RUNNING)
+    service_task = ServiceTask(
+        replace(task(), desired_state=TaskState.SHUTDOWN, status=status),
+        session=SimpleNamespace(report=lambda _, status: reports.append(status)),
+        networks=images.networks,
+        container=ImageContainer(images, task()),
+        timing=TaskTiming(),
+        stop_signal=StopSignal(time.monotonic() - 60 if was_sent else None, records.append),
+    )
+    await first_of(service_task.run(), until(lambda: reports))
+    assert await process.wait() == -(signal.SIGKILL if was_sent else signal.SIGTERM)
+    assert len(records) == (0 if was_sent else 1)
+
+
+async def test_a_stop_signal_is_not_recorded_while_it_waits_for_the_engine(engine, images):
+    container = await started(ImageContainer(images, task()))
+    engine.is_stopped = True
+    await until(lambda: not images.engine.can_run)
+    records = []
+    stop_signal = StopSignal(record=records.append)
+    with pytest.raises(TimeoutError):  # The next daemon still has to send it.
+        await asyncio.wait_for(stop_signal.stop(container, 10), 0.05)
+    assert records == []
+    engine.is_stopped = False
+    await stop_signal.stop(container, 10)
+    assert len(records) == 1
 
 
 async def test_an_error_of_the_engine_does_not_stop_a_serving_task(engine, images):

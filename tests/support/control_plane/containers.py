@@ -90,7 +90,8 @@ class Process(InitProcess):
     async def stop(self, stop_signal, grace):
         now = asyncio.get_running_loop().time
         for number, seconds in (signal_number(stop_signal), grace), (signal.SIGKILL, KILL_TIMEOUT):
-            self._container.send_signal(number)
+            if number:  # The null signal is not delivered.
+                self._container.send_signal(number)
             deadline = now() + seconds
             while now() < deadline and not self.has_ended():  # noqa: ASYNC110
                 await asyncio.sleep(0.1)

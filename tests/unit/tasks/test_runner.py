@@ -785,9 +785,9 @@ async def test_a_task_waits_until_a_replaced_one_of_its_service_has_stopped(
         await world.reached("RUNNING")
     may_end, stop = asyncio.Event(), ProcessContainer.stop
 
-    async def stop_slowly(container: ProcessContainer, grace: float) -> None:
+    async def stop_slowly(*arguments):
         await may_end.wait()
-        await stop(container, grace)
+        await stop(*arguments)
 
     monkeypatch.setattr(ProcessContainer, "stop", stop_slowly)
     world.session.known["t1"] = task(status=TaskStatus(state=TaskState.SHUTDOWN))
@@ -809,9 +809,9 @@ async def test_a_task_waits_for_one_that_was_given_up_while_the_node_was_away(
 ):
     may_end, stop = asyncio.Event(), ProcessContainer.stop
 
-    async def stop_slowly(container, grace):
+    async def stop_slowly(*arguments):
         await may_end.wait()
-        await stop(container, grace)
+        await stop(*arguments)
 
     monkeypatch.setattr(ProcessContainer, "stop", stop_slowly)
     async with world.start():
