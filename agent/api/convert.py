@@ -30,7 +30,7 @@ def init_options(request: local_pb2.InitRequest) -> InitOptions:
     return InitOptions(
         **_node_options(request),
         force_new_cluster=request.force_new_cluster,
-        has_availability=request.HasField("availability"),
+        has_availability=request.has_availability or bool(request.availability),
         spec=request.spec.SerializeToString(),
         cluster=ClusterOptions(
             data_path_port=request.data_path_port,

@@ -66,6 +66,7 @@ async def init(call: Call) -> Response:
     request = _build(
         local_pb2.InitRequest,
         **_addresses(values),
+        has_availability=bool(values.get("availability")),
         data_path_port=values.get("datapathport") or 0,
         default_addr_pools=pools,
         default_addr_pool_mask_length=subnet_size if pools else 0,
@@ -193,7 +194,7 @@ def _addresses(values: dict[str, Any]) -> dict[str, Any]:
         "listen_addr": values.get("listenaddr") or "",
         "advertise_addr": values.get("advertiseaddr") or "",
         "data_path_addr": values.get("datapathaddr") or "",
-        "availability": number if values.get("availability") else None,
+        "availability": number,
     }
 
 

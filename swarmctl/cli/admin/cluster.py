@@ -127,7 +127,8 @@ def init(client: Client, availability: str, data_path_port: int, **flags: Any) -
     # Send no defaults, because in a recovery they would replace the swarm's settings.
     given = {name: value for name, value in flags.items() if is_given(name)}
     request = local_pb2.InitRequest(
-        availability=availability_value(availability) if is_given("availability") else None,
+        availability=availability_value(availability),
+        has_availability=is_given("availability"),
         data_path_port=data_path_port,
         cert_expiry_ns=given.pop("cert_expiry", 0),
         dispatcher_heartbeat_ns=given.pop("dispatcher_heartbeat", 0),
