@@ -47,6 +47,7 @@ class Ingress:
         self._use = use
         self._lock = asyncio.Lock()
         self._joined: NetworkAttachment | None = None
+        self._announced_on = ""
         self.node = node
         self.error = ""
 
@@ -89,10 +90,13 @@ class Ingress:
         self._joined = assigned
         addresses = [ipaddress.ip_interface(address) for address in assigned.addresses]
         self._mesh.join(network.endpoints, addresses)
+        self._mesh.peer_record()  # An unusable address must fail here, and not in gossip.
+        self._announced_on = assigned.network.id
         self._changed(assigned.network.id)
 
     async def _leave(self, assigned: NetworkAttachment) -> None:
         self._joined = None
+        self._announced_on = ""
         self._changed(assigned.network.id)
         async with self._use(assigned.network) as network:
             network.ingress = False
@@ -103,8 +107,7 @@ class Ingress:
 
     def entries(self, network_id: str) -> Entries:
         """Return the gossip entry with this node's address, if a network is the ingress network."""
-        is_joined = self._joined is not None and self._joined.network.id == network_id
-        record = self._mesh.peer_record() if is_joined else None
+        record = self._mesh.peer_record() if network_id == self._announced_on else None
         if record is None:
             return {}
         _, key, value = record
