@@ -189,7 +189,7 @@ def test_the_doctor_and_a_metric_name_what_is_stalled(managers: Cluster) -> None
         for host in (healthy, leader):
             doctor = lab.run(host, "swarm", "doctor")
             assert doctor.returncode == 1
-            assert text in " ".join(doctor.stdout.split())
+            assert text in " ".join(doctor.stdout.split()), doctor.stdout
         address = f"{lab.state.require(leader).address}:{METRICS_PORT}"
         with in_netns(lab.state.netns(leader)), urlopen(f"http://{address}", timeout=30) as answer:
             assert re.search(rf'stalled_seconds{{part="{part}"}} [1-9]', answer.read().decode())

@@ -22,7 +22,7 @@ from support.lab.releases import Release, upgrade
 from support.waiting import eventually
 
 from swarm.api.overswarm.v1 import scheduler_pb2 as pb
-from swarm.errors import ConflictError, PreconditionError, SwarmError, UnimplementedError
+from swarm.errors import ConflictError, SwarmError, UnimplementedError
 from swarm.model import TaskState
 from swarmctl.lab.faults import Partition
 
@@ -215,16 +215,14 @@ def test_every_slot_is_refilled_and_never_has_two_live_tasks(cycles, tmp_path_fa
         assert [copy.process.poll() for copy in trial.copies] == [None, None]
 
 
-def test_an_older_leader_ignores_no_condition(tmp_path):
+def test_request_ids_of_a_release_without_conditions_survive_the_upgrade(tmp_path):
     release = Release.extract(WITHOUT_CONDITIONS, tmp_path / "release")
     with clean_lab("stbo") as lab:
         with release.daemons():
-            lab.build(["m1", "m2"])
-        upgrade(lab, "m2")
-        lab.form(["m1", "m2"])
-        service = Cluster(lab).swarm("m2", "service", "create", "--detach", *SERVICE).strip()
+            lab.up(managers=1, workers=0)
+        service = release.swarm(lab, "m1", "service", "create", "--detach", *SERVICE).strip()
         trial = Trial(lab, ())
-        trial.manager = "m2"
+        trial.manager = "m1"
         node = trial.ask(lambda client: client.nodes())[0].id
 
         def request(request_id, slot=1):
@@ -232,7 +230,7 @@ def test_an_older_leader_ignores_no_condition(tmp_path):
             return pb.CreateTasksRequest(request_id=request_id, placements=[placement])
 
         def call(method, message):
-            with lab.client("m2") as client:
+            with lab.client("m1") as client:
                 return getattr(client.scheduler, method)(message)
 
         first = eventually(
@@ -242,11 +240,9 @@ def test_an_older_leader_ignores_no_condition(tmp_path):
             conditions={"require_empty_slots": True}, create_tasks=request("other")
         )
         acquire = pb.AcquireLeaseRequest(name="web")
-        # The outcome depends on which manager leads, but is never a second task or a lease.
-        with contextlib.suppress(UnimplementedError):
-            assert not call("ConditionalCall", conditional).create_tasks.committed
-        with pytest.raises((UnimplementedError, PreconditionError)):
-            call("AcquireLease", acquire)
+        for method, message in (("ConditionalCall", conditional), ("AcquireLease", acquire)):
+            with pytest.raises(UnimplementedError):
+                call(method, message)
         assert len(trial.ask(lambda client: client.tasks())) == 1
 
         upgrade(lab, "m1")
