@@ -11,6 +11,7 @@ import re
 import signal
 import time
 from collections.abc import Iterator
+from functools import partial
 from urllib.request import urlopen
 
 import pytest
@@ -31,6 +32,7 @@ from support.lab.majority import (
 )
 from support.lab.stalls import delayed_syncs, suspended
 from support.lab.writer import Writer, check
+from support.waiting import eventually
 
 from swarm.errors import SwarmError
 from swarm.identity.keystore import KeyStore, LockedError
@@ -186,10 +188,13 @@ def test_the_doctor_and_a_metric_name_what_is_stalled(managers: Cluster) -> None
     pids = lab.kill(leader, number=0, manager_only=True)
 
     def assert_named(part: str, text: str) -> None:
+        def is_named(doctor) -> bool:
+            return text in " ".join(doctor.stdout.split())
+
+        # A node whose manager hangs can miss the short deadline of one query.
         for host in (healthy, leader):
-            doctor = lab.run(host, "swarm", "doctor")
+            doctor = eventually(partial(lab.run, host, "swarm", "doctor"), is_named)
             assert doctor.returncode == 1
-            assert text in " ".join(doctor.stdout.split()), doctor.stdout
         address = f"{lab.state.require(leader).address}:{METRICS_PORT}"
         with in_netns(lab.state.netns(leader)), urlopen(f"http://{address}", timeout=30) as answer:
             assert re.search(rf'stalled_seconds{{part="{part}"}} [1-9]', answer.read().decode())
