@@ -14,7 +14,8 @@ GATEWAY_BRIDGE: Final = "docker_gwbridge"
 _DOCKER_REMEDIES: Final = {
     GATEWAY_BRIDGE: (
         "drain the node, stop its standalone containers on overlay networks, and run"
-        f" 'docker network rm {GATEWAY_BRIDGE}' there; Docker then chooses another subnet for it"
+        f" 'docker network rm {GATEWAY_BRIDGE}' there, so that Docker chooses another subnet;"
+        " then make the node active again"
     ),
     "bridge": "set 'bip' in the node's /etc/docker/daemon.json to a free range, and restart Docker",
 }
