@@ -38,7 +38,7 @@ class AdoptedTasks:
         self._networks = networks
         self._session = session
         self._find_empty = find_empty
-        self._empty: Collection[str] = ()
+        self._empty: set[str] = set()
         self._verdicts: dict[str, Exposure] = {}
         self._has_resumed: set[str] = set()
 
@@ -68,7 +68,8 @@ class AdoptedTasks:
 
     async def _check_processes(self) -> None:
         namespaces = {endpoint.netns for endpoint in self._endpoints()}
-        self._empty = await asyncio.to_thread(self._find_empty, namespaces)
+        # The set only grows, because a namespace that the engine has since removed is not found.
+        self._empty.update(await asyncio.to_thread(self._find_empty, namespaces))
         self._review()
 
     def _review(self) -> None:

@@ -182,6 +182,14 @@ async def test_a_task_that_exits_while_no_manager_answers_is_withdrawn(restarted
         await until(lambda: not restarted.gossip.entries)
 
 
+async def test_a_task_without_a_process_stays_hidden_when_its_namespace_disappears(restarted):
+    restarted.empty_namespaces = {NETNS}
+    async with gossiping(restarted):
+        restarted.empty_namespaces = set()
+        await asyncio.sleep(0.05)
+        assert not restarted.gossip.entries
+
+
 async def test_the_engines_word_outweighs_an_invisible_process(restarted):
     restarted.empty_namespaces = {NETNS}
     async with gossiping(restarted) as networks:
