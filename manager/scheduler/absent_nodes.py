@@ -8,7 +8,7 @@ from manager.cluster.nodes import engine_of
 from manager.cluster.tasks import is_active, is_pull_only, may_be_running, runtime_of
 from manager.scheduler.slots import Slot
 from manager.store import View, name_of
-from swarm.contract import ENGINE_PROBLEM_LABEL, RESTART_NOTICE
+from swarm.contract import ENGINE_PROBLEM_LABEL
 from swarm.model import Node, Task, TaskState
 from swarm.presence import meaning_of
 from swarm.reports.rollout import RolloutWait, WaitCause
@@ -56,7 +56,13 @@ def left_out(view: View, slots: Iterable[Slot]) -> str:
 def why_unable(node: Node, task: Task) -> str:
     """Return why a node cannot start or stop a task, or an empty string if it can."""
     if not meaning_of(node).runs_tasks:
-        return f"it is down, and {RESTART_NOTICE}" if node.status.lease else "it is down"
+        if not node.status.lease:
+            return "it is down"
+        # A drain is no remedy here, because it would stop the tasks that cannot move.
+        return (
+            "it is down, and its daemon is stopped, restarting or locked. "
+            "Run 'systemctl start swarm' or 'swarm unlock' there"
+        )
     if not meaning_of(node).takes_orders:
         return node.status.message or "it has not connected yet"
     if runtime_of(task.spec) != "container":
