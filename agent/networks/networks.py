@@ -105,6 +105,8 @@ class Networks:
         self.expected = ExpectedEndpoints()
         self.changes = Changes()
         self.unconfirmed: set[str] = set()
+        self._detaching: set[str] = set()
+        """The IDs of the endpoints whose removal from the kernel has begun, but not succeeded."""
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._lost_ports: dict[str, str] = {}  # why they were not restored, by endpoint id
         dataplane.on_new_mac = lambda id_, mac: operations.start(self.change(id_, mac=mac))
@@ -541,6 +543,11 @@ class Networks:
         gone = (other for other in others if not netns_exists(other.netns))
         await self.detach_all(await asyncio.to_thread(list, gone))
 
+    async def repeat_failed_detaches(self) -> None:
+        """Detach the endpoints again that the kernel has refused to remove."""
+        left = [own for own in self.attachments() if own.endpoint_id in self._detaching]
+        await self.detach_all(left)
+
     async def detach_all(self, attachments: list[Attachment]) -> None:
         self.withdraw(attachments)
         for attachment in reversed(attachments):
@@ -568,7 +575,9 @@ class Networks:
     async def _disconnect(self, network: LocalNetwork, attachment: Attachment) -> None:
         """Undo a complete or partial :meth:`_connect`."""
         self.withdraw([attachment])
+        self._detaching.add(attachment.endpoint_id)
         await self._dataplane.detach(attachment.endpoint_id)
+        self._detaching.discard(attachment.endpoint_id)
         network.remove(attachment)
         self.unconfirmed.discard(attachment.endpoint_id)
         self.local.files.delete_attachment(attachment.endpoint_id)

@@ -35,7 +35,7 @@ from swarm.model import Node, TaskState
 from swarm.util.ip import IPAddress
 
 NAMESPACE_CHECK: Final = 60.0
-"""Seconds between checks for namespaces that other programs removed without detaching them."""
+"""Seconds between checks for endpoints whose namespace is gone, or whose detach has failed."""
 RESOLV_CONF_POLL: Final = 1.0
 """Polling interval for the host's resolv.conf, in seconds.
 
@@ -126,6 +126,7 @@ class NetworkService:
                 while True:
                     await asyncio.sleep(NAMESPACE_CHECK)
                     await self.networks.detach_vanished()
+                    await self.networks.repeat_failed_detaches()
             finally:
                 self._operations.group = None
                 self._held.close()

@@ -127,6 +127,20 @@ async def test_an_engine_does_not_wait_for_a_stalled_detach(world):
         await until(lambda: not networks.attachments())
 
 
+async def test_a_detach_that_the_kernel_has_refused_is_repeated(world, monkeypatch):
+    async def refuse(_):
+        raise HostError("no buffer space")
+
+    async with world.start() as networks:
+        await serving(networks)
+        with monkeypatch.context() as patch:
+            patch.setattr(world.dataplane, "detach", refuse)
+            await networks.detach_container(CONTAINER)
+        assert world.dataplane.endpoints
+        await networks.repeat_failed_detaches()
+        assert not world.dataplane.endpoints
+
+
 async def test_an_address_is_detached_before_the_next_task_gets_it(world):
     async with world.start() as networks:
         await serving(networks)
