@@ -12,6 +12,7 @@ import signal
 import time
 from collections.abc import Iterator
 from functools import partial
+from urllib.error import URLError
 from urllib.request import urlopen
 
 import pytest
@@ -187,6 +188,17 @@ def test_the_doctor_and_a_metric_name_what_is_stalled(managers: Cluster) -> None
     healthy, third = others(leader)
     pids = lab.kill(leader, number=0, manager_only=True)
 
+    def scrape() -> str:
+        """Return the leader's metrics, or nothing while its new daemon does not serve them yet."""
+        url = f"http://{lab.state.require(leader).address}:{METRICS_PORT}"
+        with (
+            contextlib.suppress(URLError),
+            in_netns(lab.state.netns(leader)),
+            urlopen(url, timeout=30) as answer,
+        ):
+            return answer.read().decode()
+        return ""
+
     def assert_named(part: str, text: str) -> None:
         def is_named(doctor) -> bool:
             return text in " ".join(doctor.stdout.split())
@@ -195,9 +207,7 @@ def test_the_doctor_and_a_metric_name_what_is_stalled(managers: Cluster) -> None
         for host in (healthy, leader):
             doctor = eventually(partial(lab.run, host, "swarm", "doctor"), is_named)
             assert doctor.returncode == 1
-        address = f"{lab.state.require(leader).address}:{METRICS_PORT}"
-        with in_netns(lab.state.netns(leader)), urlopen(f"http://{address}", timeout=30) as answer:
-            assert re.search(rf'stalled_seconds{{part="{part}"}} [1-9]', answer.read().decode())
+        assert re.search(rf'stalled_seconds{{part="{part}"}} [1-9]', eventually(scrape, bool))
 
     with delayed_syncs(pids):
         with Writer(lab, [leader], "stall").running() as ledger:
