@@ -33,7 +33,21 @@ command's help, every key of a stack file, every field of a spec and every docum
 new number or duration also belongs in ``zeros.txt``.
 
 The scenarios in ``outcomes`` have the same format, but cause faults and show what users see, which
-may be better than on Docker. ``test_outcomes`` replays them; see docs/internals/testing.md.
+may be better than on Docker. ``test_outcomes`` replays them. ``faults.sh`` has the faults, and
+``users.sh`` the application and the probes. A probe cannot know that a fault has yet to take
+effect, so first wait for that, for example with ``node_is``. These scenarios have more directives::
+
+    @managers 3                 this many of the hosts are managers: $MANAGER, $MANAGER2, ...
+    @leader MANAGER2            this manager creates the swarm, and is its first leader
+    @release                    runs in "make test-release", not in CI
+    @ipvs                       services have virtual addresses and published ports, not dnsrr;
+                                a machine without IPVS records Docker under an emulated kernel
+    @compose                    the reference is Compose on a single engine
+    @row TEXT                   the next steps show the row with this first cell of the first
+                                table in docs/operations/failures.md; every row needs a scenario
+
+An outcome may not be worse than the one listed after ``! Topic``. The listed one may be worse than
+Docker's only if the topic is under "Worse outcomes of failures", and then it must still happen.
 
 Every scenario gets a new swarm. ``shell.sh`` has the variables and functions that commands can use,
 and ``normal`` removes what differs from run to run. The recorded swarm, and the engines beside our
