@@ -11,6 +11,12 @@ and each node answers only its own containers.
 
 The router translates a packet for a virtual address only if it is sent to the router's MAC. The
 reply is bridged, and ``br_netfilter`` translates it back on the client's node.
+
+The bridge's own features do not suffice. ``nf_conntrack_bridge`` has no NAT. Sending translated
+packets through the bridge would need hairpin mode, which also returns a task's broadcasts to it.
+``proxy_arp_wifi`` has no IPv6, and answers from learned entries, which go stale after a move. A
+bridge limits its learned entries only since Linux 6.7, and a VXLAN device's limit also refuses the
+entries from gossip.
 """
 
 from __future__ import annotations
