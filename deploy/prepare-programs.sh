@@ -3,6 +3,7 @@
 #
 #   engines  the current Docker engine, docker command, Compose and Podman
 #   old-compose  Compose 2.26, whose output differs from that of later releases
+#   buildx   Buildx, with which Compose builds images
 #   traefik  Traefik, which Debian does not package
 #   buf      buf, which compares the .proto files with those of the last release
 #   oldest-runtime  Ubuntu 22.04's versions of crun and conmon, in ../usr/bin
@@ -18,7 +19,7 @@ conda_forge=${CONDA_FORGE:-https://conda.anaconda.org/conda-forge}
 
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
-pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|old-compose|traefik|buf|oldest-runtime|python-ARCH|libbpf-ARCH [PREFIX]"
+pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|old-compose|buildx|traefik|buf|oldest-runtime|python-ARCH|libbpf-ARCH [PREFIX]"
 platform=linux-64
 case $1 in
   python-aarch64) platform=linux-aarch64 ;;

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support.docker.docker_clients import docker_lab
-from support.lab.releases import stop
+from support.lab.releases import PROJECT, stop
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
@@ -91,6 +92,15 @@ volumes:
   state: {}
   run: {driver_opts: {type: tmpfs, device: tmpfs, o: "size=${RELEASE}m"}}
 """
+BUILDX = """#!/bin/sh
+# conda-forge's build reports the version 0.0.0, which Compose refuses.
+if [ "$1" = docker-cli-plugin-metadata ]; then
+    version=$(ls {programs}/../conda-meta | cut -d- -f3)
+    {programs}/docker-buildx "$1" | sed "s/0.0.0+unknown/$version/"
+else
+    exec {programs}/docker-buildx "$@"
+fi
+"""
 
 
 @pytest.fixture(scope="module")
@@ -98,6 +108,18 @@ def hosts():
     with docker_lab("deploy", "m1", "w1") as hosts:
         hosts.form("m1", "w1")
         yield hosts
+
+
+@pytest.fixture
+def _buildx(tmp_path_factory, monkeypatch):
+    """Install Buildx, as the README prescribes. Other tests use the engine's classic builder."""
+    fetch = ["bash", PROJECT / "deploy/prepare-programs.sh", "buildx"]
+    programs = subprocess.run(fetch, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+    plugin = tmp_path_factory.mktemp("docker") / "cli-plugins/docker-buildx"
+    plugin.parent.mkdir()
+    plugin.write_text(BUILDX.format(programs=programs))
+    plugin.chmod(0o755)
+    monkeypatch.setenv("DOCKER_CONFIG", str(plugin.parents[1]))
 
 
 def run(hosts, directory, command, status=0):
@@ -109,9 +131,11 @@ def run(hosts, directory, command, status=0):
     return " ".join(result.stdout.split())
 
 
+@pytest.mark.usefixtures("_buildx")
 def test_a_project_moves_from_compose_and_is_updated(hosts, tmp_path):
     (tmp_path / "compose.yaml").write_text(SHOP)
-    (tmp_path / "Dockerfile").write_text("FROM busybox\nWORKDIR /srv\nVOLUME /srv/own\n")
+    dockerfile = "FROM busybox\nWORKDIR /srv\nVOLUME /srv/own\nCOPY <<END release\n{}\nEND\n"
+    (tmp_path / "Dockerfile").write_text(dockerfile.format(1))  # only BuildKit knows "<<END"
     (tmp_path / ".env").write_text("COMPOSE_PROJECT_NAME=shop\n")
     (tmp_path / "key").write_text("hush-1")
 
@@ -145,11 +169,14 @@ def test_a_project_moves_from_compose_and_is_updated(hosts, tmp_path):
     expect_page("key", "hush-1")
 
     (tmp_path / "key").write_text("hush-3")
-    run(hosts, tmp_path, "swarm deploy --no-build")
+    (tmp_path / "Dockerfile").write_text(dockerfile.format(2))
+    run(hosts, tmp_path, "swarm deploy")
+    expect_page("release", "2\n")
     expect_page("key", "hush-3")
     expect_page("own/keys", "hush-1hush-3")  # both tasks have written to the image's volume
     assert len(hosts.docker("m1", "secret", "ls", "-q").split()) == 2
     hosts.docker("m1", "service", "rollback", "--detach", "shop_web")
+    expect_page("release", "1\n")
     expect_page("key", "hush-1")
 
 
