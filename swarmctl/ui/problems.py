@@ -30,8 +30,11 @@ def find_problems(state: Json, now: float) -> list[Json]:
 def with_cause(problem: Json, hop: Json) -> Json:
     """Return a copy of ``problem`` with the cause and remedy that a path trace found.
 
-    ``hop`` is the trace's failed hop, or empty if there is none.
+    ``hop`` is the trace's failed hop, or empty if there is none. Its remedy replaces the advice
+    to trace the path, and so the command that does that.
     """
+    if hop.get("fix"):
+        problem = {key: value for key, value in problem.items() if key != "command"}
     texts = {"cause": hop.get("text"), "fix": hop.get("fix")}
     return problem | {key: text[0].upper() + text[1:] for key, text in texts.items() if text}
 

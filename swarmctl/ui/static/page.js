@@ -82,7 +82,7 @@ function drawVerdict() {
       <p>${problem.since && html`<b>Since ${clock(problem.since, { hour: '2-digit', minute: '2-digit' })}, for ${duration(model.time - problem.since)}.</b> `}${
         problem.last && html`<b>Last at ${clock(problem.last, { hour: '2-digit', minute: '2-digit' })}.</b> `}${problem.effect}</p>
       <div class="actions">${problem.trace && html`<button class="button first" data-trace="">Trace it</button>`}${problem.service && html`<button class="button first" data-show="${problem.service}">Show details</button>`}${problems.length > 1 && html`<span class="soft">Also:</span> ${others.filter(Boolean).slice(0, 3)}`}</div></div>
-    <div>${problem.fix && html`<p><b>${problem.fix}</b></p>`}${problem.command && command(problem.command)}<p class="soft">${problem.cause}</p></div></div>`)
+    <div>${problem.cause && html`<p>${problem.cause}</p>`}${problem.fix && html`<p><b>${problem.fix}</b></p>`}${problem.command && command(problem.command)}</div></div>`)
 }
 
 function drawCounts() {

@@ -210,7 +210,12 @@ def test_a_host_that_reaches_no_other_one_is_one_problem() -> None:
 
 
 def test_the_failed_hop_of_a_trace_is_the_cause() -> None:
-    problem = {"id": "p", "cause": "a firewall is likely", "fix": "trace it"}
+    problem = {
+        "id": "p",
+        "cause": "a firewall is likely",
+        "fix": "trace it",
+        "command": "swarm trace",
+    }
     assert with_cause(problem, {}) == problem
     found = with_cause(problem, {"text": "on w1, rule 7 drops packets", "fix": "remove it"})
     assert found == {"id": "p", "cause": "On w1, rule 7 drops packets", "fix": "Remove it"}
