@@ -1,4 +1,9 @@
-"""Predicts whether a host's firewall admits IPv4 connections. This module does no I/O."""
+"""Predicts whether a host's firewall admits IPv4 connections. This module does no I/O.
+
+Only filter rules count. NAT rules, bridge and egress filters, filters on the ports of a bond or
+bridge, and tc and XDP programs are ignored. A rule that cannot be evaluated, such as one with a
+mark, a rate limit, an ipset or a queue, makes the result unknown if the result depends on it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,25 @@
-"""The read-only checks of ``swarm migrate check``, which find obstacles to a takeover."""
+"""The read-only checks of ``swarm migrate check``, which find obstacles to a takeover.
+
+Scripts rely on the ``Code`` of each finding. These are normally errors:
+
+- ``unsupported``: the managers or the agent would refuse something, such as an external CA.
+- ``unsettled``: an update or a CA rotation is in progress, or a task would be stopped.
+- ``manager-unreachable``: a manager is down or locked.
+- ``local-tasks``, ``local-data``: the host needs ``--drain``, or the drain needs ``--force``.
+- ``not-leader``: an election would stop global tasks.
+- ``kernel``: this host's kernel lacks or forbids something that the swarm needs.
+- ``mount-point``: Docker's swarm directory cannot be moved aside.
+- ``bad-choice``: ``--bridged`` or ``--routed`` names an unknown or unsuitable network.
+
+These are warnings:
+
+- ``firewall``: a firewall rule will act differently.
+- ``overlap``: a subnet overlaps this host's routes.
+- ``bridged``, ``routed``: a network stays bridged, or becomes routed despite ``NET_ADMIN``.
+- ``uninspected``: a network has standalone containers on other hosts.
+- ``needs-bridge``: a container here has ``NET_ADMIN``, and the manager cannot see it.
+- ``different``: anything else, such as a node that is down or an option without effect.
+"""
 
 from __future__ import annotations
 

@@ -45,13 +45,21 @@ class Fault(StrEnum):
     """The kind of a finding. Scripts rely on these names."""
 
     INVALID = "invalid"
+    """A value that managers would refuse."""
     LABEL = "ignored-label"
+    """An unknown or misplaced label."""
     OPEN = "open-network"
+    """The rules are not enforced, because the network is open."""
     AUDIT = "audit-mode"
+    """The rules are only audited."""
     PUBLISHED = "published-port"
+    """A port bypasses the policy. A rule such as ``443 from any`` declares it public."""
     CLIENT = "unmatched-client"
+    """No service on the server's networks matches a rule's client."""
     PORT = "wrong-port"
+    """A rule names the published port instead of the container's."""
     UNCHANGED = "unchanged-network"
+    """The file differs from an existing network, which deploying will not change."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
