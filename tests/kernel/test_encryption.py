@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 import select
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,7 +14,7 @@ import pytest
 from kernel.wiretap import Wiretap
 from netns.dataplane.test_docker import Engine, introduce
 from support.namespaces import dataplanes, packets, wire
-from support.namespaces.conversations import Conversation, forwarded
+from support.namespaces.conversations import ATTEMPTS, Conversation
 from support.namespaces.nat import translate
 from support.namespaces.overlay import Overlay
 from support.waiting import eventually
@@ -30,8 +31,6 @@ SECRET, PLAIN = 0x1010, 0x1020
 """VNIs of network 1, which is encrypted, and network 2, which is not."""
 SLOW = 5.0
 """Seconds that an answer may take here: the machine is emulated."""
-ATTEMPTS = 20
-"""Of a check whose connection must stay cached, although its entry expires after a second."""
 
 
 class EncryptedNodes:
@@ -74,20 +73,24 @@ class EncryptedNodes:
         assert talk.bypasses(self.routers), self.one.call(dataplanes.plane_fast_path)
         return talk
 
-    def send_cached(self, damage: Callable[[], object]) -> bool | None:
+    def send_cached(self, damage: Callable[[], object]) -> bool:
         """Cause damage, and send datagrams on a cached connection; return whether they arrive.
 
-        The result is None if the connection's entry has expired meanwhile.
+        On a slow machine, the entry from before the damage expires. A reply then creates another
+        one, so node one must still be able to receive.
         """
-        with self.talk(udp=True) as talk:
+        with self.talk(udp=True) as talk, talk.tap(self.routers[:1]) as tap:
             damage()
-            before = forwarded(self.routers[0])
-            for _ in range(5):
-                talk.client.send(b"secret")
-            if forwarded(self.routers[0]) != before:
-                return None
-            assert self.c.ping("10.0.2.3", count=2, timeout=SLOW) == 2  # behind the datagrams
-            return bool(select.select([talk.server], [], [], 0)[0])
+            for attempt in range(ATTEMPTS):
+                secret = f"secret {attempt}".encode()
+                for _ in range(5):
+                    talk.client.send(secret)
+                if tap.was_bypassed():
+                    assert self.c.ping("10.0.2.3", count=2, timeout=SLOW) == 2  # behind them
+                    return secret in _queued(talk.server)
+                assert talk.arrives(reply=True, seconds=SLOW)
+                tap.was_bypassed()  # forget the reply
+        raise AssertionError("the connection does not stay cached")
 
     def capture(self) -> None:
         """Collect the frames between node one and the switch."""
@@ -103,6 +106,12 @@ class EncryptedNodes:
     def wanted(self, node: Any) -> WantedState:
         wanted: WantedState = self.world.wanted(node, self.secret, self.plain)
         return wanted
+
+
+def _queued(sock: socket.socket) -> Iterator[bytes]:
+    """Yield the datagrams that have arrived."""
+    while select.select([sock], [], [], 0)[0]:
+        yield sock.recv(100)
 
 
 @pytest.mark.parametrize(
@@ -340,7 +349,7 @@ DAMAGE = {
     "netdev table": ("nft delete table netdev overswarm-ipsec", True),
     "all of nftables": ("nft flush ruleset", True),
     "elements": ("nft flush set inet overswarm-ipsec vnis", True),
-    "association": ("ip xfrm state flush", False),
+    "associations": ("ip xfrm state deleteall src 192.0.2.1", False),
     "policies": ("ip xfrm policy flush", False),
     "allow policy": (
         "ip xfrm policy del dir out index "  # noqa: ISC004  # one command
@@ -362,16 +371,10 @@ def test_each_layer_protects_without_the_other(
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     site.one = world.kill(site.one)
 
-    def survives(what: str) -> bool:
-        """Check one kind of damage, and return whether the connection was still cached."""
-        command, passes = DAMAGE[what]
-
-        def damage() -> None:
-            site.one.sh(command)
-            site.capture()
-
-        arrives = site.send_cached(damage)
-        assert arrives in {passes, None}, what
+    for what, (command, passes) in DAMAGE.items():
+        assert site.send_cached(partial(site.one.sh, command)) is passes, what
+        assert not site.wiretap.take_leaks(), what
+        site.capture()
         answers = site.a.ping("10.0.1.3", count=5, timeout=2.0 if passes else 0.2)
         kinds = wire.kinds(site.frames())
         record_property(what, (answers, dict(kinds)))
@@ -384,10 +387,6 @@ def test_each_layer_protects_without_the_other(
         assert site.one.plane.check().drift == 0, what
         site.one.stop()
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1, what
-        return arrives is not None
-
-    for what in DAMAGE:
-        assert any(survives(what) for _ in range(ATTEMPTS)), what
 
 
 @pytest.mark.release

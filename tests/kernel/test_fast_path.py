@@ -13,12 +13,12 @@ from ipaddress import ip_address
 from typing import Any
 
 import pytest
-from kernel.test_encryption import ATTEMPTS, PLAIN, SECRET, EncryptedNodes, mac_of
+from kernel.test_encryption import PLAIN, SECRET, EncryptedNodes, mac_of
 from netns.dataplane import test_fast_path as dataplane
 from netns.fastpath import test_balancer as balancer
 from netns.fastpath import test_mesh as mesh
 from support.namespaces import dataplanes, packets, shell, wire
-from support.namespaces.conversations import Conversation, forwarded
+from support.namespaces.conversations import ATTEMPTS, Conversation
 from support.namespaces.overlay import Overlay
 
 from agent.dataplane.names import vxlan_mac
@@ -60,17 +60,18 @@ def _forgery(site: EncryptedNodes, talk: Conversation, vni: int) -> bytes:
 
 def _forgery_arrives(site: EncryptedNodes, vni: int) -> bool:
     """Return whether a forged packet of a cached connection reaches the server."""
-    for _ in range(ATTEMPTS):
-        with site.talk(udp=True) as talk:
-            frame = _forgery(site, talk, vni)
-            assert talk.bypasses(site.routers)
-            before = forwarded(site.routers[1])
+    with site.talk(udp=True) as talk, talk.tap(site.routers[1:]) as tap:
+        frame = _forgery(site, talk, vni)
+        for _ in range(ATTEMPTS):
+            talk.exchange(rounds=2)  # renews an expired entry
+            tap.was_bypassed()  # forget these packets
             with in_netns(site.switch.netns):
                 packets.inject("p2", [frame])
             talk.client.send(b"end")
-            arrives = talk.server.recv(100) == b"forged"
-            if arrives or forwarded(site.routers[1]) == before:
-                return arrives
+            if talk.server.recv(100) == b"forged":
+                return True
+            if tap.was_bypassed():
+                return False
     raise AssertionError("the connection does not stay cached")
 
 

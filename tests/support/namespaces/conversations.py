@@ -11,6 +11,7 @@ from typing import Self
 
 from agent.dataplane.names import router_name
 from agent.linux import ethtool
+from support.namespaces.router_tap import RouterTap
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.linux.netns import in_netns
 from swarmctl.lab.cluster import Lab
@@ -94,15 +95,19 @@ class Conversation:
     def bypasses(self, routers: Iterable[str], size: int = 64, attempts: int = ATTEMPTS) -> bool:
         """Exchange data until consecutive round trips bypass these routers; return success.
 
-        Entries expire, so any single attempt may fail.
+        Entries expire, so any single attempt may fail. Other traffic does not matter.
         """
-        paths = tuple(routers)
-        for _ in range(attempts):
-            before = [forwarded(path) for path in paths]
-            self.exchange(size, ROUNDS)
-            if before == [forwarded(path) for path in paths]:
-                return True
+        with self.tap(routers) as tap:
+            for _ in range(attempts):
+                self.exchange(size, ROUNDS)
+                if tap.was_bypassed():
+                    return True
         return False
+
+    def tap(self, routers: Iterable[str]) -> RouterTap:
+        """Start watching these routers for this connection's packets."""
+        ports = [end.getsockname()[1] for end in (self.client, self.server)]
+        return RouterTap(routers, self.client.family, ports)
 
     def arrives(self, *, reply: bool = False, seconds: float = 0.2) -> bool:
         """Send one byte; return whether it arrives."""
