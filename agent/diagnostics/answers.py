@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from agent.dataplane import Dataplane
-from agent.diagnostics import outdated_rules
+from agent.diagnostics import compat_rules
 from agent.diagnostics.announcements import list_announcements
 from agent.diagnostics.connections import Place, connect
 from agent.diagnostics.disks import DiskUsage
@@ -309,7 +309,7 @@ class Answers:
             return ()
         ingress = (network for network in local.in_use() if network.ingress)
         tasks = [task for network in ingress for task in network.endpoints.rows.values()]
-        return (*local.mesh.warnings(), *await asyncio.to_thread(outdated_rules.find, tasks))
+        return (*local.mesh.warnings(), *await asyncio.to_thread(compat_rules.find, tasks))
 
     async def _inventory(self, question: InventoryQuestion) -> InventoryFacts:
         networks = self._member.networks()

@@ -41,6 +41,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 import structlog
 
+from agent.member import compat_run_dir
 from agent.member.address import Addresses, split_host_port
 from agent.networks.files import NetworkFiles
 from agent.networks.lans import lan_files
@@ -48,8 +49,6 @@ from swarm.api import codec
 from swarm.contract import (
     BACKUP,
     CERTIFICATES,
-    DAEMON_SOCKET,
-    DOCKER_SOCKET,
     ETCD_STATE,
     IMAGES,
     MANAGER_CONFIG,
@@ -63,7 +62,6 @@ from swarm.util.disk import DiskQueue
 from swarm.util.files import (
     from_json,
     load,
-    memory_dir,
     private_directory,
     public_directory,
     read_json,
@@ -369,22 +367,10 @@ class RunDirectory:
 
         Raises HostError.
         """
-        # Compatibility with 0.3 and earlier: those releases relied on the directory's mode to
-        # protect its files.
-        was_private = self.path.exists() and not self.path.stat().st_mode & 0o077
-        if was_private:
-            self._make_entries_private()
+        compat_run_dir.protect_entries(self.path)
         with contextlib.suppress(OSError):  # reported below
             public_directory(self.path.parent)
         private_directory(self.path, mode=0o711)
-
-    def _make_entries_private(self) -> None:
-        for entry in self.path.glob("*"):
-            if entry.name in {DAEMON_SOCKET, DOCKER_SOCKET} or entry == memory_dir(self.path):
-                continue
-            with contextlib.suppress(OSError):
-                if not entry.is_symlink():
-                    entry.chmod(entry.stat().st_mode & 0o700)
 
     @property
     def has_routers(self) -> bool:

@@ -14,7 +14,7 @@ from swarm.contract import PAUSED_LABEL, SCHEDULE_LABEL, TIMEOUT_LABEL, TIMEZONE
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import JobStatus, ServiceSpec, UpdateState, UpdateStatus, Version
-from swarm.reports.job_health import COMPLETED, is_scheduled
+from swarm.reports.job_health import COMPLETED, is_scheduled, last_success
 from swarm.settings.cron import SECOND, next_time
 from swarm.settings.label_values import is_on, parse_duration
 
@@ -130,9 +130,7 @@ def _rescheduled(status: JobStatus, spec: ServiceSpec, now: int) -> JobStatus:
 
 
 def _started(status: JobStatus, now: int) -> JobStatus:
-    if status.last_result == "completed" and not (status.last_success or status.running):
-        # Compatibility with 0.3 and earlier: those releases did not record the last success.
-        status = replace(status, last_success=status.last_execution)
+    status = replace(status, last_success=last_success(status))
     # The first run keeps the iteration for which ``docker service create`` waits.
     iteration = status.job_iteration if status.last_execution is None else _following(status)
     return replace(status, job_iteration=iteration, last_execution=now, running=True)

@@ -17,7 +17,6 @@ from manager.rpc.requests import required_field
 from swarm.api import codec
 from swarm.api.docker.swarmkit import dispatcher_pb2 as pb
 from swarm.api.docker.swarmkit import types_pb2
-from swarm.api.overswarm.v1 import presence_pb2
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.keeper_protocol import KEY_SIZE
 from swarm.model import KeeperContact, NodeDescription, Secret, TaskStatus
@@ -109,13 +108,6 @@ class DispatcherService:
         if request.updates:
             raise UnimplementedError("cluster volumes are not supported")
         return pb.UpdateVolumeStatusResponse()
-
-
-class PresenceService:
-    """Compatibility with 0.6: accepts the reports of exited tasks, which its nodes would repeat."""
-
-    async def EndGrace(self, *_: object) -> presence_pb2.EndGraceResponse:
-        return presence_pb2.EndGraceResponse()
 
 
 def _printable(problem: str) -> str:

@@ -24,6 +24,7 @@ from manager.raft import (
     ConfChangeRejection,
 )
 from manager.replication import Log, LogMember, NotLeaderError
+from manager.rpc import compat_nodes
 from manager.rpc.access import Caller
 from manager.rpc.health import RAFT
 from manager.rpc.log_access import check_not_moving
@@ -93,20 +94,7 @@ class RaftMembership:
         if raft_id is not None:
             await self._update_address(raft_id, node_id, addr, caller.address)
             return self._join_response(raft_id)
-        # Compatibility with 0.6 and earlier: their managers would ignore newer settings.
-        for release, is_too_old in (
-            ("0.1", view.has_used_features),
-            ("0.2", view.has_used_scheduling),
-            ("0.3", view.has_used_allowlists),
-            ("0.4", view.has_used_port_ranges),
-            ("0.5", view.has_used_leases),
-            ("0.6", view.has_used_leases),
-        ):
-            if is_too_old and str(caller.metadata.get(VERSION_KEY)).startswith(f"{release}."):
-                raise PreconditionError(
-                    f"this swarm has used settings that Overswarm {release} does not support, "
-                    "so its managers need the current release"
-                )
+        compat_nodes.check_can_read_log(view, str(caller.metadata.get(VERSION_KEY)))
         async with self._log_changes:
             return await self._add(node_id, addr, caller.address)
 

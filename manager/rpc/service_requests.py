@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from manager.cluster.compat_labels import check_changes
 from manager.cluster.networks import prepare_networks
 from manager.cluster.service_spec import MAX_SPEC, check_docker_settings, check_own_settings
 from manager.cluster.services import create_service, update_service
-from manager.cluster.stored_labels import check_changes
 from manager.store import Transaction
 from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2

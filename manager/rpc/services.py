@@ -12,9 +12,10 @@ from manager.replication import Log
 from manager.rpc.attachments import ResourceAllocator
 from manager.rpc.backups import Backups
 from manager.rpc.ca import CA, ClientCertificates, Keys, NodeCA
+from manager.rpc.compat_nodes import PresenceService
 from manager.rpc.control import Control
 from manager.rpc.diagnostics import Diagnostics
-from manager.rpc.dispatcher import DispatcherService, PresenceService
+from manager.rpc.dispatcher import DispatcherService
 from manager.rpc.events import Events
 from manager.rpc.exec import Exec
 from manager.rpc.health import DockerHealth, with_standard_services

@@ -84,34 +84,22 @@ read the new format (:mod:`swarm.release`).
 FEATURES_FORMAT: Final = 1
 """The log format number for swarms that have used a setting unknown to release 0.1.
 
-Compatibility with 0.1 and earlier: the encoding is unchanged, but a manager that is downgraded
-stops at this number, so it can never lead. Such a setting is accepted only if all managers support
-it (:mod:`swarm.features`).
+Compatibility with 0.6 and earlier: this number and the following ones stop a downgraded manager, so
+that it never leads and ignores a setting. A setting is accepted only if all managers support it
+(:mod:`swarm.features`).
 """
 
 SCHEDULING_FORMAT: Final = 2
-"""The log format number for swarms that have used ``Feature.SCHEDULING``.
-
-Compatibility with 0.2 and earlier: this number stops managers that would drop such fields.
-"""
+"""The log format number for swarms that have used ``Feature.SCHEDULING`` (since 0.3)."""
 
 ALLOWLISTS_FORMAT: Final = 3
-"""The log format number for swarms that have used an allowlist for a published port.
-
-Compatibility with 0.3 and earlier: this number stops managers that would leave the port open.
-"""
+"""The log format number for swarms that have used an allowlist for a published port (since 0.4)."""
 
 PORT_RANGES_FORMAT: Final = 4
-"""The log format number for swarms that have used ``Feature.PORT_RANGES``.
-
-Compatibility with 0.4 and earlier: this number stops managers that would leave a range open.
-"""
+"""The log format number for swarms that have used ``Feature.PORT_RANGES`` (since 0.5)."""
 
 LEASES_FORMAT: Final = 5
-"""The log format number for swarms in which a scheduler has acquired a lease.
-
-Compatibility with 0.6 and earlier: this number stops managers that have no table for leases.
-"""
+"""The log format number for swarms in which a scheduler has acquired a lease (since 0.7)."""
 
 NetworkOf: TypeAlias = Callable[[str], Network | None]
 """A function that looks up a stored network by its ID."""

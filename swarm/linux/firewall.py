@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Final
@@ -171,6 +171,10 @@ class Filter:
     policy: Rule
     chains: Mapping[str, Sequence[Rule]]
     priority: int = 0
+
+    def starting_at(self, chain: str) -> Filter:
+        """Return a copy in which packets enter at ``chain``, and are accepted by default."""
+        return replace(self, policy=Rule(chain=chain, target=ACCEPT, text=""))
 
     def walk(self, packet: Packet) -> dict[Rule, bool]:
         """Return the rules that a packet may reach and match.

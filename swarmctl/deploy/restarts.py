@@ -9,10 +9,10 @@ from __future__ import annotations
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.settings.compose import MAY_FINISH
-from swarmctl.deploy.changes import changed_settings, replaces_tasks
+from swarmctl.deploy import compat_restarts
 from swarmctl.deploy.lifecycle import has_restart_policy
 from swarmctl.deploy.model import ClusterState, Project, StackService
-from swarmctl.deploy.specs import copy_of, is_global, is_job, labels_of
+from swarmctl.deploy.specs import is_global, is_job, labels_of
 
 
 def adapt_restarts(project: Project, service: StackService, cluster: ClusterState) -> None:
@@ -24,7 +24,7 @@ def adapt_restarts(project: Project, service: StackService, cluster: ClusterStat
     exits = sum(task.status.state == types_pb2.TASK_STATE_COMPLETE for task in tasks)
     if not has_restart_policy(project.services[service.key]):
         is_repeating = exits > 1
-        if not is_repeating and _only_policy_restarts(spec, cluster):
+        if not is_repeating and compat_restarts.keeps_restarting(spec, cluster):
             spec.task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
             service.notes.append("has no restart: always restarted, until its tasks next change")
         else:
@@ -41,17 +41,3 @@ def _is_guarded_server(spec: ServiceSpec, cluster: ClusterState) -> bool:
     rolls_back = spec.update.failure_action == specs_pb2.UPDATE_FAILURE_ACTION_ROLLBACK
     has_others = is_global(spec) or spec.replicated.replicas > 1
     return bool(cluster.running_on(spec.annotations.name)) and (rolls_back or has_others)
-
-
-def _only_policy_restarts(spec: ServiceSpec, cluster: ClusterState) -> bool:
-    """Return whether a service's tasks would be replaced only to stop restarting them.
-
-    Compatibility with 0.5: it gave these services the restart condition ``any``.
-    """
-    deployed = cluster.services.get(spec.annotations.name)
-    if deployed is None or deployed.spec.task.restart.condition != specs_pb2.RESTART_CONDITION_ANY:
-        return False
-    unchanged = copy_of(spec)
-    unchanged.task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
-    changes = changed_settings(unchanged, deployed.spec, cluster)
-    return not any(replaces_tasks(change, unchanged, cluster) for change in changes)

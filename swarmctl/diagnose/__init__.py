@@ -10,9 +10,9 @@ result, and then read the module of one command:
   ``addressing``, ``client_lists`` and ``delivery`` handle targets that are not containers.
 - :mod:`~swarmctl.diagnose.doctor` reports problems and their remedies. ``host`` checks this host,
   using ``firewall``, ``interfaces`` and ``netstate``. ``collect`` gathers the ``cluster_facts``.
-  ``cluster`` evaluates them, also for the web UI, using ``members``, ``services``, ``confinement``,
-  ``subnets`` and ``policy_findings``. ``backend_tables`` asks what the nodes announce, and
-  ``backends`` compares that with the running tasks. ``bundle`` writes an archive for bug reports.
+  ``cluster`` evaluates them, also for the web UI, using ``members``, ``services``, ``subnets`` and
+  ``policy_findings``. ``backend_tables`` asks what the nodes announce, and ``backends`` compares
+  that with the running tasks. ``bundle`` writes an archive for bug reports.
 - :mod:`~swarmctl.diagnose.connectivity` tests every pair of nodes. ``workload`` starts the test
   containers, which run ``echo``.
 

@@ -26,8 +26,8 @@ from swarmctl.diagnose.check import (
     warning,
 )
 from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.compat_checks import judge_confinement
 from swarmctl.diagnose.compat_problems import fast_path_problem, host_problems
-from swarmctl.diagnose.confinement import judge_confinement
 from swarmctl.diagnose.encryption import judge_encrypted_paths
 from swarmctl.diagnose.members import judge_managers, judge_nodes, judge_stalls
 from swarmctl.diagnose.path import judge_probe

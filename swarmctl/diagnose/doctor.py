@@ -33,12 +33,12 @@ from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.cluster import judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
 from swarmctl.diagnose.collect import QUICK_TIMEOUT, read_cluster, read_rollouts, with_answers
+from swarmctl.diagnose.compat_checks import judge_confinement
 from swarmctl.diagnose.compat_problems import (
     local_engine_problem,
     local_status_problem,
     split_status,
 )
-from swarmctl.diagnose.confinement import judge_confinement
 from swarmctl.diagnose.foreign import judge_networks
 from swarmctl.diagnose.foreign_paths import ask_foreign
 from swarmctl.diagnose.host import check_cgroups, check_host, judge_absent_daemon

@@ -15,6 +15,7 @@ from typing import Final
 from swarm.linux.firewall import ACCEPT, DROP, RETURN, UNKNOWN, Filter, Packet, Rule, acts_as_policy
 from swarm.reports.mesh import MESH_ADDRESSES
 from swarmctl.diagnose.check import Check, warning
+from swarmctl.diagnose.compat_checks import bypassed_allowlist
 from swarmctl.diagnose.firewall_connections import InboundConnection, Interface
 
 MESH_ADDRESS: Final = str(MESH_ADDRESSES[4])
@@ -53,10 +54,10 @@ def judge_changes(
         if table.program == "nft" or not is_iptables_forward(table):
             yield from _differences(table, flow)
             continue
-        docker_user = _starting_at(table, "DOCKER-USER")
+        docker_user = table.starting_at("DOCKER-USER")
         yield from _differences(docker_user, flow)
         if not flow.is_reply and docker_user.verdict(flow.ours) == ACCEPT:
-            yield from _bypassed_allowlist(table, flow.ours)
+            yield from bypassed_allowlist(table, flow.ours)
         yield from _drop_after_dockers_chains(table, flow)
 
 
@@ -64,10 +65,6 @@ def is_iptables_forward(table: Filter) -> bool:
     """Return whether a filter is the chain to which Docker and the agent add their own rules."""
     is_readable = table.policy.target != UNKNOWN
     return is_readable and table.table == "ip filter" and table.policy.chain == "FORWARD"
-
-
-def _starting_at(table: Filter, chain: str) -> Filter:
-    return replace(table, policy=Rule(chain=chain, target=ACCEPT, text=""))
 
 
 def _drop_after_dockers_chains(table: Filter, flow: _Flow) -> Iterator[Check]:
@@ -84,7 +81,7 @@ def _drop_after_dockers_chains(table: Filter, flow: _Flow) -> Iterator[Check]:
     for rule in forward:
         if rule.position <= max(dockers) or not reached.get(rule) or rule in refusals:
             continue
-        alone = replace(_starting_at(table, "FORWARD"), chains={**table.chains, "FORWARD": [rule]})
+        alone = replace(table.starting_at("FORWARD"), chains={**table.chains, "FORWARD": [rule]})
         steps = alone.walk(flow.ours)
         if any(step.target == DROP and is_certain for step, is_certain in steps.items()):
             option = "-i" if flow.is_reply else "-o"
@@ -106,32 +103,6 @@ def final_refusals(table: Filter) -> list[Rule]:
             break
         refusals.insert(0, rule)
     return refusals
-
-
-def _bypassed_allowlist(table: Filter, packet: Packet) -> Iterator[Check]:
-    """Warn about a FORWARD allowlist that is bypassed because the agent's rules accept first.
-
-    Compatibility with 0.3 and earlier: a final jump to a refusing chain closed their routing mesh.
-    """
-    reached = table.walk(packet)
-    if not any(map(_is_allowlist_entry, reached)):
-        return
-    for rule in table.chains.get("FORWARD", ()):
-        if rule in reached or rule.conditions:
-            continue
-        if _starting_at(table, rule.target).verdict({}) == DROP:
-            yield warning(
-                "firewall",
-                f"{table.describe(rule)} does not close published ports,"
-                " as it did in release 0.3.0",
-                "drop unwanted clients in DOCKER-USER, or set the label overswarm.clients.PORT",
-            )
-
-
-def _is_allowlist_entry(rule: Rule) -> bool:
-    if rule.target != ACCEPT or rule.chain.startswith("DOCKER"):
-        return False
-    return rule.tests("saddr") or rule.tests("dport")
 
 
 def _differences(table: Filter, flow: _Flow) -> Iterator[Check]:

@@ -15,9 +15,9 @@ from swarm.docker.convert import Json, to_json, to_text
 from swarm.docker.jobs import job_size
 from swarm.settings.label_values import is_on
 from swarmctl.engineapi.access_warnings import access_warnings
+from swarmctl.engineapi.compat_images import constrain_for_older_managers
 from swarmctl.engineapi.daemon import MAX_VALUES
 from swarmctl.engineapi.errors import RefusedError, not_found
-from swarmctl.engineapi.images import constrain_for_older_managers
 from swarmctl.engineapi.names import random_name, unused_name
 from swarmctl.engineapi.networks import resolve_targets
 from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings

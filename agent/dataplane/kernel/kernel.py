@@ -21,7 +21,7 @@ from agent.dataplane.drivers import (
     reservations,
 )
 from agent.dataplane.drivers.host_ipsec import HostPolicy
-from agent.dataplane.kernel import executor, fast_upgrade, features, ipsec_errors, observer
+from agent.dataplane.kernel import compat_fast_path, executor, features, ipsec_errors, observer
 from agent.dataplane.kernel.path_probe import ProbeDevice
 from agent.dataplane.model import MAX_MTU, DataplaneSettings, VxlanCounters
 from agent.dataplane.mtu import ETHERNET_MTU
@@ -278,7 +278,7 @@ class Kernel:
     def remove_routers_directory(self) -> None:
         """Remove the directory of the router namespaces."""
         self._routers.remove_directory()
-        fast_upgrade.remove_markers(self._settings)
+        compat_fast_path.remove_markers(self._settings)
 
     def counters(self, router: str, devices: Iterable[str]) -> VxlanCounters:
         """Return the summed traffic counters of a router's devices."""
@@ -435,23 +435,25 @@ class Kernel:
 
     def _start_fast_path(self, settings: DataplaneSettings) -> None:
         existing = list(self._inspect_routers())
-        self._deferred = fast_upgrade.deferred(settings, existing)
+        self._deferred = compat_fast_path.deferred(settings, existing)
         veto = self._deferred.get(HOST_SCOPE) if settings.fast_path else _DISABLED
         program = next((router.program for router in existing if router.program), None)
         with self._inside(HOST_SCOPE):
             self._fast.start(self._host, veto, program)
-        self._unsealed = fast_upgrade.unsealed(settings, existing, is_loaded=self._fast.is_loaded)
+        self._unsealed = compat_fast_path.unsealed(
+            settings, existing, is_loaded=self._fast.is_loaded
+        )
         self._on_ethernet = True
         self._follow_underlay(self.underlay())
         for router in self.routers():
             self._equip(router)
         self.check_fast_path()
 
-    def _inspect_routers(self) -> Iterator[fast_upgrade.Router]:
+    def _inspect_routers(self) -> Iterator[compat_fast_path.Router]:
         for name in self.routers():
             with contextlib.suppress(SwarmError):
                 with self._inside(name):
-                    router = fast_upgrade.inspect(name)
+                    router = compat_fast_path.inspect(name)
                 yield router
 
     def expire_resets(self) -> None:

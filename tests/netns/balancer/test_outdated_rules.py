@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from agent.diagnostics import outdated_rules
+from agent.diagnostics import compat_rules
 from agent.endpoints import Endpoint
 from agent.gossip.records import EndpointRecord
 from swarm.linux.netns import in_netns
@@ -21,7 +21,7 @@ DROP_TARGET = "-i eth0 -p tcp --dport 80 -j DROP"
 def warnings(netns, *commands):
     with in_netns(netns):
         subprocess.run(["sh", "-ec", "\n".join(commands)], check=True)
-        return [str(problem) for problem in outdated_rules.find(TASKS)]
+        return [str(problem) for problem in compat_rules.find(TASKS)]
 
 
 @pytest.mark.parametrize(

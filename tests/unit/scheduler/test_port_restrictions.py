@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 from support.managers.scheduling.services import labelled
 
+from manager.cluster.compat_labels import check_changes
 from manager.cluster.networks import create_network
 from manager.cluster.service_spec import check_own_settings
 from manager.cluster.services import create_service, roll_back_service, update_service
-from manager.cluster.stored_labels import check_changes
 from swarm import model
 from swarm.api import codec
 from swarm.errors import InvalidArgumentError

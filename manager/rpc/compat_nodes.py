@@ -1,0 +1,31 @@
+"""Compatibility with 0.6 and earlier: handles the calls of their nodes."""
+
+from __future__ import annotations
+
+from manager.store import View
+from swarm.api.overswarm.v1 import presence_pb2
+from swarm.errors import PreconditionError
+
+
+def check_can_read_log(view: View, version: str) -> None:
+    """Refuse a joining manager whose release lacks a setting that the swarm has used."""
+    for release, is_too_old in (
+        ("0.1", view.has_used_features),
+        ("0.2", view.has_used_scheduling),
+        ("0.3", view.has_used_allowlists),
+        ("0.4", view.has_used_port_ranges),
+        ("0.5", view.has_used_leases),
+        ("0.6", view.has_used_leases),
+    ):
+        if is_too_old and version.startswith(f"{release}."):
+            raise PreconditionError(
+                f"this swarm has used settings that Overswarm {release} does not support, "
+                "so its managers need the current release"
+            )
+
+
+class PresenceService:
+    """Accepts and ignores the reports of exited tasks, which a node of 0.6 would repeat."""
+
+    async def EndGrace(self, *_: object) -> presence_pb2.EndGraceResponse:
+        return presence_pb2.EndGraceResponse()
