@@ -12,16 +12,30 @@ from swarm.linux.netns import in_netns
 
 
 def empty_namespaces(paths: Collection[str]) -> set[str]:
-    """Return the paths of those namespaces that exist, but have no process. This call blocks.
+    """Return the paths of those namespaces that have no process. This call blocks.
 
     A socket that listens on more than loopback counts as a process, which may be in a PID
-    namespace that is not visible from here.
+    namespace that is not visible from here. A namespace whose file was removed has none.
     """
     if not paths:
         return set()
     in_use = {_identity(process / "ns/net") for process in Path("/proc").glob("[0-9]*")}
     unused = (path for path in paths if _identity(Path(path)) not in in_use | {None})
-    return {path for path in unused if not _has_server(path)}
+    empty = {path for path in unused if not _has_server(path)}
+    return empty | {path for path in paths if _was_removed(Path(path))}
+
+
+def _was_removed(path: Path) -> bool:
+    """Return whether a file is missing from its directory.
+
+    A missing directory proves nothing: it may have been reached through a process that has exited,
+    such as an engine that restarts without its containers.
+    """
+    try:
+        path.lstat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError) and _identity(path.parent) is not None
+    return False
 
 
 def _identity(path: Path) -> tuple[int, int] | None:

@@ -68,7 +68,7 @@ class AdoptedTasks:
 
     async def _check_processes(self) -> None:
         namespaces = {endpoint.netns for endpoint in self._endpoints()}
-        # The set only grows, because a namespace that the engine has since removed is not found.
+        # The set only grows, because nothing is found while the engine's directory is missing.
         self._empty.update(await asyncio.to_thread(self._find_empty, namespaces))
         self._review()
 

@@ -1,5 +1,6 @@
 """A namespace that outlives its processes is recognized."""
 
+import os
 import socket
 import subprocess
 
@@ -33,5 +34,14 @@ def test_a_server_stands_for_a_process_that_is_not_visible(netns):
     assert empty_namespaces([netns]) == {netns}
 
 
-def test_nothing_is_concluded_from_a_missing_path(tmp_path):
-    assert empty_namespaces([str(tmp_path / "missing")]) == set()
+def test_a_namespace_that_its_engine_has_removed_is_empty(tmp_path):
+    removed = str(tmp_path / "removed")
+    assert empty_namespaces([removed]) == {removed}
+
+
+def test_nothing_is_concluded_from_a_path_through_a_process_that_has_exited():
+    with subprocess.Popen(["true"]) as process:
+        paths = [f"/proc/{process.pid}/{rest}" for rest in ("ns/net", "root/run/netns/task")]
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        assert empty_namespaces(paths) == set()
+    assert empty_namespaces(paths) == set()

@@ -100,8 +100,7 @@ class Process(InitProcess):
 
 def empty_namespaces(paths):
     containers = asyncio.get_running_loop().host.engine.containers.values()
-    idle = (each.sandbox for each in containers if not each.is_alive)
-    return {str(path) for path in idle if str(path) in paths and path.is_symlink()}
+    return set(paths) - {str(each.sandbox) for each in containers if each.is_alive}
 
 
 def listening_versions(netns, _=()):

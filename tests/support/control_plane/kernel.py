@@ -83,10 +83,10 @@ class Kernel:
         for router in self.routers.values():
             router.endpoints.pop(endpoint_id, None)
 
-    def forget_gone(self):
+    def forget_gone(self, besides=()):
         """Remove the endpoints whose namespace is gone, and return their IDs."""
         endpoints = (each for router in self.routers.values() for each in router.endpoints.values())
-        gone = tuple(endpoint.id for endpoint in endpoints if _is_gone(endpoint))
+        gone = tuple(each.id for each in endpoints if each.id not in besides and _is_gone(each))
         for endpoint_id in gone:
             self.detach(endpoint_id)
         return gone
@@ -101,6 +101,8 @@ class Kernel:
         router.vips = (router.vips | set(add)) - set(remove)
 
     def reconcile(self, wanted):
+        """Adopt even an endpoint without a namespace file, whose link the keeper's sockets hold."""
+        linked = {each for router in self.routers.values() for each in router.endpoints}
         tables = {network_id: router.tables for network_id, router in self.routers.items()}
         self.routers = {each.id: Router(tables=tables.get(each.id, {})) for each in wanted.networks}
         for endpoint in wanted.endpoints:
@@ -109,7 +111,9 @@ class Kernel:
             self.routers[peer.network_id].remote[peer.ip] = peer
         for network_id, vip in wanted.vips:
             self.routers[network_id].vips.add(vip)
-        return ReconcileReport(gone=self.forget_gone())
+        if any(map(_is_gone, wanted.endpoints)):
+            self.world.after(0.5, self.namespace_removed)
+        return ReconcileReport(gone=self.forget_gone(besides=linked))
 
     # In place of the table writer. Only routers have tables.
 
