@@ -6,7 +6,8 @@ Each file in ``scenarios`` is a shell session, with the output that a Docker swa
 only the commands, and review what was recorded::
 
     # A comment.
-    @fast                     runs in "make test"; all others run in "make test-all"
+    @fast                     runs in "make test"; by default, a scenario runs in "make test-all"
+    @release                  runs in "make test-release", not in CI
     @hosts 3                  a manager and two workers; the default is 1
     @outside                  the hosts start outside of a swarm
     @remapped                 one host, whose engine runs with userns-remap
@@ -39,7 +40,6 @@ effect, so first wait for that, for example with ``node_is``. These scenarios ha
 
     @managers 3                 this many of the hosts are managers: $MANAGER, $MANAGER2, ...
     @leader MANAGER2            this manager creates the swarm, and is its first leader
-    @release                    runs in "make test-release", not in CI
     @ipvs                       services have virtual addresses and published ports, not dnsrr;
                                 a machine without IPVS records Docker under an emulated kernel
     @compose                    the reference is Compose on a single engine

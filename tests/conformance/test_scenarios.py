@@ -20,6 +20,12 @@ pytestmark = [
 ]
 
 
+def marks_of(scenario):
+    if scenario.has("fast"):
+        return ()
+    return pytest.mark.release if scenario.has("release") else pytest.mark.long
+
+
 @pytest.fixture(scope="module")
 def hosts(request):
     """As many hosts as the selected scenarios need."""
@@ -36,7 +42,7 @@ def hosts(request):
 @pytest.mark.parametrize(
     "scenario",
     [
-        pytest.param(each, id=each.path.stem, marks=() if each.has("fast") else pytest.mark.long)
+        pytest.param(each, id=each.path.stem, marks=marks_of(each))
         for each in SCENARIOS
         if not each.has("remapped")
     ],

@@ -13,7 +13,6 @@ from support.projects.sites import two_sites
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(1800)]
 
 SEEDS = range(200)
-IN_CI = 3
 BLOCK = 25
 AT_ONCE = 4
 
@@ -39,15 +38,10 @@ def test_earlier_failures_stay_fixed(comparison):
     assert "variable TEMPLATE" in outcomes["placeholder"].named, "the probe sees no difference"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "seeds",
-    [
-        SEEDS[:IN_CI],
-        *(
-            pytest.param(SEEDS[n : n + BLOCK], marks=pytest.mark.release)
-            for n in SEEDS[IN_CI::BLOCK]
-        ),
-    ],
+    [SEEDS[n : n + BLOCK] for n in SEEDS[::BLOCK]],
     ids=lambda seeds: f"{seeds[0]}-{seeds[-1]}",
 )
 def test_generated_projects_do_not_differ_silently(comparison, seeds):

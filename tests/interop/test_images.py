@@ -16,7 +16,7 @@ from support.waiting import eventually
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
 from swarmctl.lab.processes import wait_until
 
-pytestmark = [pytest.mark.interop, pytest.mark.long]
+pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.release]
 
 WHO = (
     "busybox mkdir -p /tmp/cgi-bin && cd /tmp && "
@@ -184,7 +184,6 @@ def test_nobody_connects_before_a_task_is_healthy_and_a_sick_one_is_replaced(fle
     fleet.cluster.remove_network("ward")
 
 
-@pytest.mark.release
 def test_tasks_survive_the_agent_and_are_replaced_after_the_engine(fleet: Fleet) -> None:
     fleet.cluster.network("calm")
     fleet.create(
@@ -220,7 +219,6 @@ def test_tasks_survive_the_agent_and_are_replaced_after_the_engine(fleet: Fleet)
     fleet.cluster.remove_network("calm")
 
 
-@pytest.mark.release
 def test_ends_are_reported_with_their_reasons(fleet: Fleet) -> None:
     """A task without a network of ours is on the engine's own."""
     once = ("--image", IMAGE, "--restart-condition", "none")
@@ -247,7 +245,6 @@ def test_ends_are_reported_with_their_reasons(fleet: Fleet) -> None:
     fleet.remove("absent")
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("label", ["overswarm.sticky=true", "overswarm.address.1=10.77.0.50"])
 def test_a_task_keeps_its_port_and_address_until_the_new_image_is_there(fleet, label):
     def swarm(*words):

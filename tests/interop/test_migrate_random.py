@@ -20,10 +20,9 @@ from support.waiting import eventually
 from swarm.linux.netns import in_netns
 from swarmctl.lab.engine import BUSYBOX, installed_version
 
-pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.release, pytest.mark.timeout(900)]
 
-CI_SEED = 4
-SEEDS = [pytest.param(seed, marks=[pytest.mark.release] * (seed != CI_SEED)) for seed in range(21)]
+SEEDS = range(21)
 
 PAGE = "hello from docker\n"
 OUTSIDE = "192.0.2.200"

@@ -56,6 +56,7 @@ def test_worker_starts_at_a_new_address(cluster):
     await_traffic(cluster, "m1", "w1")
 
 
+@pytest.mark.release
 def test_only_manager_follows_its_host_and_is_not_locked(cluster):
     cluster.swarm("m1", "update", "--autolock=true")
     address = readdress(cluster, "m1")

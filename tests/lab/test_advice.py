@@ -15,7 +15,7 @@ from support.waiting import eventually
 
 from swarmctl.ui import source
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release]
 
 JOB = "--mode replicated-job --restart-condition none --schedule '0 0 29 2 *'"
 
@@ -142,7 +142,6 @@ def test_advice_about_refused_connections(operator):
     operator.swarm("service rm client server")
 
 
-@pytest.mark.release
 def test_advice_about_lost_nodes(operator):
     lab = operator.lab
     operator.swarm("service create -d --name db --sticky --constraint node.role==worker sleep 9999")

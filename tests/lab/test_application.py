@@ -65,6 +65,7 @@ def test_a_deployment_from_a_slow_registry_fails_no_request(site):
     assert others <= stack.running()
 
 
+@pytest.mark.release
 def test_a_broken_release_rolls_back_and_fails_no_request(site):
     stack = site.stack
     with site.client.undisturbed():
@@ -83,6 +84,7 @@ def test_a_release_that_the_registry_refuses_rolls_back_and_fails_no_request(sit
     assert releases_served(site) == {stack.release}
 
 
+@pytest.mark.release
 def test_a_drain_and_a_rebalance_fail_no_request(site):
     stack, node = site.stack, site.stateless_worker()
 
@@ -203,6 +205,7 @@ def test_a_crashed_database_returns_without_the_registry_and_loses_no_row(site):
     assert not site.client.lost()
 
 
+@pytest.mark.release
 def test_the_database_waits_for_its_lost_node_and_loses_no_row(site):
     stack = site.stack
     home, database = stack.node_of("db"), stack.running("db")

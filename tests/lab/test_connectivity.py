@@ -63,6 +63,7 @@ def test_all_pairs(five: Cluster) -> None:
     assert_nothing_is_left(five)
 
 
+@pytest.mark.release
 def test_a_node_that_others_do_not_reach(five: Cluster) -> None:
     """The matrix shows it, and a trace says why."""
     assert five.lab.run("w3", "nft", BLOCK_VXLAN).returncode == 0

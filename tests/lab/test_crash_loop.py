@@ -19,7 +19,7 @@ from agent.processes import API_PID_FILE
 from swarmctl.lab import processes
 from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
 
-pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.release]
 
 
 @pytest.fixture

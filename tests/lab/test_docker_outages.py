@@ -15,7 +15,7 @@ from support.waiting import eventually
 
 from swarmctl.lab.engine import IMAGE
 
-pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.release]
 
 STACK = """
 version: "3.8"
@@ -100,7 +100,6 @@ def test_a_stack_with_a_fixed_subnet_is_redeployed_without_a_node(hosts, tmp_pat
     redeploy_while_cut_off(hosts, tmp_path, hosts.engines)
 
 
-@pytest.mark.release
 def test_the_returning_nodes_run_the_last_release_and_docker(tmp_path):
     release = Release.extract(LAST, tmp_path / "release")
     with docker_lab("back", "m1", "w1") as hosts:

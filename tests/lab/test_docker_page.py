@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.docker.docker_clients import docker_lab
 
-pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.release]
 
 COMMANDS = (Path(__file__).parent / "docker_page.txt").read_text().replace("\\\n", " ").splitlines()
 

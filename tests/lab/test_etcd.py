@@ -28,7 +28,7 @@ from swarm.contract import REQUEST_ID_KEY
 from swarm.errors import NotFoundError, SwarmError
 from swarmctl.lab.cluster import Lab
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release]
 
 MANAGERS = ("m1", "m2", "m3")
 MEMBERS = ("e1", "e2", "e3")
@@ -160,7 +160,6 @@ def disturb(lab: Lab, etcd: Etcd, history: History) -> None:
         await_managers(lab, "m1", 3)
 
 
-@pytest.mark.release
 @pytest.mark.timeout(900)  # on a busy machine a manager takes long to start
 def test_no_write_is_lost_or_repeated(hosts: tuple[Lab, Etcd]) -> None:
     """What all clients saw is linearisable."""
@@ -208,7 +207,6 @@ def test_managers_move_to_their_own_disks_and_back_while_clients_write(
     lab.await_ready("m1", 4)
 
 
-@pytest.mark.release
 def test_without_etcd_containers_go_on_and_answers_say_so(hosts: tuple[Lab, Etcd]) -> None:
     lab, etcd = hosts
     cluster = Cluster(lab)

@@ -310,6 +310,7 @@ def test_hosts_with_ipv6_addresses() -> None:
         assert members == {f"[{manager}]:7946", f"[{worker}]:7946"}
 
 
+@pytest.mark.release
 def test_listen_advertised_and_data_path_address_may_differ() -> None:
     with clean_lab("gaddr") as lab:
         lab.build(("m1", "w1"))

@@ -13,7 +13,7 @@ from support.waiting import eventually
 from swarm.timing import STOP_LEASE
 from swarmctl.lab.image import IMAGE
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release, pytest.mark.timeout(600)]
 
 MANAGERS = ("m1", "m2", "m3")
 TASKS = ("service", "ps", "--format", "{{.Node}} {{.CurrentState}}")
@@ -28,7 +28,7 @@ def states(output):
 
 
 @pytest.mark.interop
-@pytest.mark.parametrize("lease", ["5m", pytest.param("45s", marks=pytest.mark.release)])
+@pytest.mark.parametrize("lease", ["5m", "45s"])
 def test_a_restart_disturbs_nothing_but_a_locked_manager_gives_up_its_tasks(lease):
     """With the longer lease, the first part does not depend on how fast the daemon starts."""
     with docker_lab("lease", *MANAGERS) as hosts:
@@ -84,7 +84,6 @@ def test_a_restart_disturbs_nothing_but_a_locked_manager_gives_up_its_tasks(leas
         eventually(lambda: states(docker("m2", *TASKS, "pinned")), ["m1 Running"])
 
 
-@pytest.mark.release
 @pytest.mark.interop
 @pytest.mark.parametrize("is_locked", [False, True])
 def test_a_single_node_keeps_serving(is_locked):
@@ -98,7 +97,6 @@ def test_a_single_node_keeps_serving(is_locked):
             time.sleep(STOP_LEASE + 10)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("old", ["m1", "w1"])
 def test_nothing_is_stopped_beside_the_last_release(tmp_path, old):
     release = Release.extract(LAST, tmp_path / "old")

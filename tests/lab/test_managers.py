@@ -181,6 +181,7 @@ def test_a_paused_leader_is_replaced_and_follows_when_it_wakes(managers: Cluster
         check(lab, host, ledger)
 
 
+@pytest.mark.release
 def test_the_doctor_and_a_metric_name_what_is_stalled(managers: Cluster) -> None:
     """The leader's disk hangs, and later its manager process. Writes go on, even through it."""
     lab = managers.lab

@@ -115,6 +115,7 @@ def inspect(hosts, host, network):
     return json.loads(hosts.docker(host, "network", "inspect", network))[0]
 
 
+@pytest.mark.release
 def test_avahi_discovers_every_kind_of_container_on_other_hosts(hosts, cluster, tmp_path):
     cluster.network("lan", "--multicast", "swarm", "--ipv6")
     client(cluster, "m1", "process", "lan")
@@ -167,6 +168,7 @@ def test_avahi_discovers_every_kind_of_container_on_other_hosts(hosts, cluster, 
     assert {hop["Status"] for hop in found["Hops"]} == {"ok"}
 
 
+@pytest.mark.release
 def test_keepalived_fails_over_between_hosts(hosts, cluster, tmp_path):
     """After its container was killed, and while an agent has been restarted."""
     flags = ["--ipv6", "--subnet", "10.77.0.0/24", "--subnet", "fd00:77::/64"]

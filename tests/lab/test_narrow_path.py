@@ -7,7 +7,7 @@ from support.waiting import eventually
 
 from swarm.util.ip import MAX_CONTROL_PACKET
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release]
 
 HOSTS = ("m1", "m2", "w1")
 NARROW = f"""
@@ -24,9 +24,7 @@ table bridge narrow {{
 """
 
 
-@pytest.mark.parametrize(
-    "is_ipv6", [False, pytest.param(True, marks=pytest.mark.release)], ids=["ipv4", "ipv6"]
-)
+@pytest.mark.parametrize("is_ipv6", [False, True], ids=["ipv4", "ipv6"])
 def test_joins_raft_sessions_gossip_and_exec_send_no_large_packet(is_ipv6):
     with clean_lab("narr") as lab:
         lab.build(HOSTS, mtu=9000, ipv6_only=is_ipv6)

@@ -26,7 +26,7 @@ from swarm.errors import ConflictError, SwarmError, UnimplementedError
 from swarm.model import TaskState
 from swarmctl.lab.faults import Partition
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release, pytest.mark.timeout(1500)]
 
 WITHOUT_CONDITIONS = "e59a49f5"  # 0.6.0
 MANAGERS = ("m1", "m2", "m3")
@@ -179,8 +179,7 @@ class Trial:
         successor.start()
 
 
-@pytest.mark.parametrize("cycles", [1, pytest.param(6, marks=pytest.mark.release)])
-def test_every_slot_is_refilled_and_never_has_two_live_tasks(cycles, tmp_path_factory):
+def test_every_slot_is_refilled_and_never_has_two_live_tasks(tmp_path_factory):
     folder = tmp_path_factory.mktemp("s")
     node = node_scheduler.install(folder / "example")
     options = ("--service=web", "--lease-seconds=4", "--cert")
@@ -203,7 +202,7 @@ def test_every_slot_is_refilled_and_never_has_two_live_tasks(cycles, tmp_path_fa
         eventually(lambda: javascript.certificate.read_bytes() != first_certificate, True)
 
         trial = Trial(lab, (javascript, python))
-        for cycle in range(cycles):
+        for cycle in range(6):
             for number, holder_fault in enumerate(HOLDER_FAULTS, start=cycle):
                 trial.run_round(holder_fault, LEADER_FAULTS[number % len(LEADER_FAULTS)])
 

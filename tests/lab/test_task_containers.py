@@ -323,6 +323,7 @@ def on_w1(swarm: Swarm, name: str, *words: str) -> str:
     return swarm.docker("ps", "-q", "-f", f"name=^{name}\\.", host="w1")
 
 
+@pytest.mark.release
 def test_a_stopped_engine_loses_its_tasks_and_says_so(swarm: Swarm) -> None:
     """The command exits with 0 on SIGTERM, which on-failure must not treat as completion."""
     script = "trap 'exit 0' TERM; echo ready; sleep 1000 & wait"

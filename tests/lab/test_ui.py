@@ -14,7 +14,7 @@ from swarmctl.lab.cluster import Lab
 from swarmctl.ui.logs import MAX_BATCH
 from swarmctl.ui.source import Source
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release]
 
 
 async def _first_state(source: Source, wanted: Any, seconds: float = 120.0) -> dict[str, Any]:

@@ -57,7 +57,7 @@ def assert_lowered_timeout_is_recorded(lab: Lab, host: str) -> None:
     "way",
     [
         "leave",
-        "removal of the package",
+        pytest.param("removal of the package", marks=pytest.mark.release),
         pytest.param("removal from a damaged node", marks=pytest.mark.release),
     ],
 )

@@ -21,7 +21,7 @@ from support.waiting import eventually
 
 from swarmctl.lab.engine import destroy_engines, start_engines
 
-pytestmark = [pytest.mark.lab, pytest.mark.long]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release]
 
 HOSTS = (*MANAGERS, "w1")
 
