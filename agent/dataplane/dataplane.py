@@ -205,7 +205,6 @@ class Dataplane:
     set_routes = _in_worker(Reconciler.set_routes)
     examine_path = _in_worker(Reconciler.examine_path)
     default_mtu = _in_part(lambda node: node.underlay.default_mtu)
-    encryption_formats = _in_part(lambda node: node.encryption.formats)
     outbound_addresses = _in_part(lambda node: node.outbound.addresses)
     host_routes = _in_part(lambda node: node.kernel.routes)
     reserve_subnets = _in_part(lambda node: node.routes.reserve)

@@ -19,7 +19,6 @@ from swarm.contract import EXHAUSTED_KEY_LABEL, IPSEC_KEYS, KEY_SUBSYSTEMS, KEYS
 from swarm.model import Cluster, EncryptionKey, Node
 
 KEY_BYTES: Final = 16
-ROTATION_PERIOD: Final = timedelta(hours=12)
 EXHAUSTED_KEY_PERIOD: Final = timedelta(minutes=5)
 """The key rotation period while a node reports that the IPsec key is exhausted.
 

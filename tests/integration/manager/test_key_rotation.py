@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from manager.cluster.network_keys import ROTATION_PERIOD, with_first_keys
+from manager.cluster.network_keys import with_first_keys
 from manager.process.key_rotation import KeyAge, rotate_keys
 from manager.store import Store
 from swarm.errors import SwarmError
@@ -99,7 +99,7 @@ async def test_rotations_are_twelve_hours_apart_across_leaders_and_restarts(
     else changes here. Clocks differ by up to 30 seconds, and a new leader can only look when it
     begins.
     """
-    rng, period, skew = random.Random(seed), ROTATION_PERIOD.total_seconds(), 30
+    rng, period, skew = random.Random(seed), 12 * 3600.0, 30
     walls = [Wall() for _ in range(3)]
     base = [rng.uniform(-skew, skew) for _ in walls]
     now = 1_000_000.0
