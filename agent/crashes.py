@@ -66,7 +66,7 @@ def read_crashes(run_dir: Path) -> Crashes:
 
 def record_start(run_dir: Path) -> Crashes:
     crashes = read_crashes(run_dir)
-    with contextlib.suppress(OSError):  # A full file system must not prevent the start.
+    with contextlib.suppress(OSError):  # A full disk must not keep the daemon from starting.
         (run_dir / STARTS_FILE).write_text(" ".join(map(str, crashes.starts)))
     return crashes
 

@@ -98,7 +98,7 @@ def main(arguments: list[str] | None = None) -> int:
         if os.geteuid() != 0:
             raise HostError("the daemon needs root: it creates network namespaces and interfaces")
         allow_many()
-        os.umask(0o077)  # what other users or containers need gets its mode explicitly
+        os.umask(0o077)  # Files that others need get their modes explicitly.
         with _locked(options.run_dir):
             forget_crashes_if_started_by_hand(options.run_dir)
             if signal.SIGTERM not in signal.sigpending():  # agent.__main__ has blocked it
@@ -202,7 +202,7 @@ async def serve(
 
 
 async def _probation(crashes: Crashes, docker: DockerSocket, member: Member) -> None:
-    """After repeated crashes, expect another one until this run has outlasted the earlier ones."""
+    """Treat a crash loop as ongoing until this run has outlasted the earlier ones."""
     if not crashes.is_repeated:
         return
     if crashes.is_loop:

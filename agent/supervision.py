@@ -68,7 +68,7 @@ class Throttle:
 
     def __init__(self) -> None:
         self._last_end = 0.0
-        self._rested_at = 0.0  # when the work so far has fallen to its share of the time
+        self._rested_at = 0.0  # When the pause that past work has earned ends.
 
     def pause(self, now: float) -> float:
         """Return the seconds that a round must wait before it begins."""

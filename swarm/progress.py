@@ -22,7 +22,7 @@ SAMPLE_INTERVAL: Final = 1.0
 class _Loop:
     part: Part
     is_waiting: bool = False
-    seconds: float = 0.0  # since its last step
+    seconds: float = 0.0  # Time since the loop's last step.
 
 
 class Progress:
@@ -47,7 +47,7 @@ class Progress:
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """Excuse the current task while it waits for work, or for another watched part."""
+        """Count no stall while the current task waits for work, or for another watched part."""
         loop = self._loops.get(asyncio.current_task()) if self._loops else None
         if loop is None:
             yield

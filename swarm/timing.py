@@ -35,7 +35,7 @@ PROGRESS_TIMEOUT: Final = 10.0
 """The scheduler, the allocator or the dispatcher is stalled after this long without progress."""
 
 HANDOVER_INTERVAL: Final = 30.0
-"""Least time between two of a manager's attempts to hand over because one of those is stalled."""
+"""Minimum time between a manager's attempts to hand over because of a stalled part."""
 
 DATAPLANE_TIMEOUT: Final = 15.0
 """A node's data plane is stalled after this long without progress."""
@@ -52,16 +52,16 @@ HEARTBEAT_PERIOD: Final = 5.0
 """The default heartbeat period."""
 
 ASK_OTHERS_PERIODS: Final = 1.0
-"""Most periods for which a heartbeat is overdue before it also goes through another manager."""
+"""Maximum periods that a heartbeat is overdue before it is also sent through another manager."""
 
 ASK_NEXT_PERIODS: Final = 0.3
-"""Periods after which it goes through each further manager."""
+"""Periods after which an overdue heartbeat is sent through each further manager."""
 
 PROBE_PERIODS: Final = 0.2
 """Periods after which a node whose registration is unanswered resumes its heartbeats."""
 
 ANSWER_TIMEOUT: Final = 5.0
-"""Least time that a node waits for the answer to a registration, as on Docker."""
+"""Minimum time that a node waits for the answer to a registration, as on Docker."""
 
 MAX_ANSWER_TIMEOUT: Final = 40.0
 """Longest time that a node waits for a manager, provided that no other one answers sooner."""
@@ -75,7 +75,7 @@ LEADER_WAIT: Final = 8.0
 """Longest time that a manager keeps a call waiting for a leader."""
 
 STREAM_LEADER_WAIT: Final = 3.0
-"""The same for a stream, such as a registration. Its client can then try another manager."""
+"""Longest time that a stream waits for a leader, before its client tries another manager."""
 
 MANAGER_ACK_TIMEOUT: Final = 20.0
 """A gRPC connection between two managers ends when its data is unacknowledged for this long.
@@ -113,10 +113,10 @@ KEEPER_INTERVAL: Final = 1.0
 """Time between two of the leader's orders to the keeper of an absent node."""
 
 KEEPER_TIMEOUT: Final = 3.0
-"""How long the leader waits for the answer to one such order."""
+"""How long the leader waits for a keeper's answer to an order."""
 
 MIN_HOST_SILENCE: Final = 10.0
-"""Least time without an answer after which that host is dead, however short the period is."""
+"""Minimum silence of a keeper after which its host counts as dead, whatever the period."""
 
 KILL_TIMEOUT: Final = 10.0
 """How long a task has to exit after SIGKILL, before it is replaced anyway. Its disk may hang."""
@@ -130,7 +130,7 @@ MAX_GOSSIP_SLOWDOWN: Final = 32.0
 """Largest factor by which a node that is short of CPU time stretches its gossip timers."""
 
 GOSSIP_RECOVERY: Final = 20.0
-"""Time in which that slowdown decays by 63 % once the node keeps up again."""
+"""Time in which the slowdown of gossip decays by 63 % once the node keeps up again."""
 
 RETURN_HOLD: Final = 5.0
 """Time for which the backends of a peer that has returned to gossip remain a fallback.
@@ -142,7 +142,7 @@ CUT_OFF_AFTER: Final = 5.0
 """Time without an answer to a liveness probe after which a peer that gossip has lost is cut off."""
 
 DOWN_AFTER: Final = 60.0
-"""Time without an answer after which it is down.
+"""Time without an answer to a liveness probe after which a lost peer is down.
 
 Clients that connected to a published port through it can then connect through another node.
 """

@@ -23,7 +23,7 @@ _DEFAULT_ADDRESS: Final = f"unix://{RUN_DIR}/{DOCKER_SOCKET}"
 def snap_problem(address: str = _DEFAULT_ADDRESS) -> Problem | None:
     """Return a problem if ``docker`` is a snap, unless it reaches the API at ``address``.
 
-    It is tried, because some distributions do not confine snaps.
+    The command is run to find out, because some distributions do not confine snaps.
     """
     docker = shutil.which("docker") or shutil.which("/snap/bin/docker")
     if docker is None or not _is_snap(Path(docker)) or not address.startswith("unix://"):

@@ -105,7 +105,7 @@ class DockerSocket:
 
     async def run(self) -> None:
         """Run the API process whenever clients connect. Cancellation stops the process."""
-        await processes.stop(self._pid_path)  # a detached one
+        await processes.stop(self._pid_path)  # Stop a detached API process first.
         if self._listener is None:
             return
         with contextlib.ExitStack() as stack:
@@ -149,7 +149,7 @@ class DockerSocket:
     def _grant_group_access(self) -> None:
         with contextlib.suppress(KeyError, PermissionError):
             os.chown(self._path, -1, grp.getgrnam(GROUP).gr_gid)
-        with contextlib.suppress(OSError):  # the previous daemon may have had another group
+        with contextlib.suppress(OSError):  # An earlier daemon may have set another group.
             os.removexattr(self._path, _ACL)
         with contextlib.suppress(KeyError, OSError):  # no such group, or no ACL support
             os.setxattr(self._path, _ACL, _access_list(grp.getgrnam(self._group).gr_gid))

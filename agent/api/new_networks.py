@@ -34,7 +34,7 @@ async def create_network(member: Member, forward: Callable[[], Awaitable[bytes]]
 
 
 async def _briefly(step: Awaitable[None]) -> None:
-    """Wait for a step whose failure must not affect the call. It also happens in the background."""
+    """Wait briefly for a step, and ignore its failure: it also runs in the background."""
     with contextlib.suppress(TimeoutError, SwarmError):
         async with asyncio.timeout(EXCHANGE_SECONDS):
             await step

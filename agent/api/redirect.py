@@ -57,7 +57,7 @@ class Redirect:
             staged.unlink(missing_ok=True)
             os.link(self._usual, staged, follow_symlinks=False)
             staged.replace(self.engine)
-            staged.unlink(missing_ok=True)  # it stays if both were the same file
+            staged.unlink(missing_ok=True)  # The rename keeps it if both names are one file.
             staged.symlink_to(self._target)
             staged.replace(self._usual)
         except OSError as error:

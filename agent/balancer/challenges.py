@@ -39,7 +39,7 @@ def send(connections: Collection[TcpTuple]) -> None:
             for connection in connections:
                 client = connection[0]
                 if client.version == version:
-                    with contextlib.suppress(OSError):  # The client is gone, too.
+                    with contextlib.suppress(OSError):  # The client is unreachable.
                         sock.sendto(_packet(connection), (str(client), 0))
 
 

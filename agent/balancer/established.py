@@ -37,10 +37,10 @@ class Routes(Protocol):
     """This node's knowledge of the way to its backends."""
 
     def is_routed(self, ip: IPAddress) -> bool:
-        """Return whether an address is routed to a place from which its backend can return."""
+        """Return whether an address still has a route, so that its backend could return."""
 
     def is_cut_off(self, ip: IPAddress) -> bool:
-        """Return whether an address is routed, but its removal may be due to a passing fault."""
+        """Return whether an address is routed to a node that is unreachable, perhaps briefly."""
 
 
 class Absence(NamedTuple):

@@ -26,11 +26,11 @@ class SlotList(Generic[T]):
 
     def __init__(self) -> None:
         self._shares: dict[T, dict[str, Share]] = {}
-        self._weights: dict[int, dict[T, int]] = {}  # by tier
+        self._weights: dict[int, dict[T, int]] = {}  # The weights, by tier.
         self._changed: dict[T, None] = {}
         self._slots: list[T] = []
         self._positions: dict[T, set[int]] = {}
-        self._tier: int | None = None  # of the targets in the list
+        self._tier: int | None = None  # The tier of the targets in the list.
 
     @property
     def weights(self) -> Mapping[T, int]:

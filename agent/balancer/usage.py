@@ -36,7 +36,7 @@ class Usage:
         self._dataplane = dataplane
         self._place = place
         self._table = table
-        self._listed: set[IPAddress] = set()  # those that have been found in the sets
+        self._listed: set[IPAddress] = set()  # The addresses seen in the kernel's sets.
         self._repairs = 0
 
     async def select(

@@ -106,8 +106,6 @@ class Liveness:
                 self._reports.close()
                 self._reports = None
 
-    # --- the paths to probe ------------------------------------------------------------------
-
     async def _follow_networks(self) -> None:
         while True:
             await self.outdated.take(RETRY_PAUSE if self.problem else None)
@@ -156,8 +154,6 @@ class Liveness:
             f"let no other program read NFLOG group {LIVENESS_LOG_GROUP}",
         )
         self._set_origins({})
-
-    # --- probes and answers ------------------------------------------------------------------
 
     async def _probe(self) -> None:
         while True:

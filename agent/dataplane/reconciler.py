@@ -394,7 +394,7 @@ class Reconciler:
     def check_host(self) -> CheckResult:
         """Check and repair the outbound interfaces and the host's rules."""
         if not self.networks and self.kernel.routers():
-            return CheckResult()  # before the takeover, this would remove everything
+            return CheckResult()  # Before the takeover, a check would remove everything.
         for endpoint_id in list(self.outbound.endpoints):
             if self.networks.of_endpoint(endpoint_id) is None:
                 self.outbound.forget(endpoint_id)

@@ -35,7 +35,7 @@ class StallWatch:
             self._timer = asyncio.get_running_loop().call_later(SAMPLE_INTERVAL, self._sample)
 
     def stop_if_idle(self) -> None:
-        """Save the next wake-up, if the thread has no work left."""
+        """Cancel the sampling timer if the thread has no work left."""
         if self._timer is not None and self._position() is None:
             self._timer.cancel()
             self._sample()

@@ -120,7 +120,7 @@ class Answers:
             attached = set()
             for network in networks.local.in_use():
                 if network.network.spec.ingress:
-                    continue  # containers are not addressed there
+                    continue  # Containers cannot be addressed on the ingress network.
                 for attachment in network.attachments.values():
                     if _matches(
                         reference, _names(attachment), attachment.ips, attachment.container_id

@@ -34,7 +34,7 @@ MAX_PORT: Final = 65_535
 
 _T = TypeVar("_T")
 
-_HEADERS: Final = {4: 28, 6: 48}  # IP with UDP or ICMP
+_HEADERS: Final = {4: 28, 6: 48}  # Size of the IP header plus that of UDP or ICMP.
 _MTU_DISCOVER: Final = {4: (socket.IPPROTO_IP, 10), 6: (socket.IPPROTO_IPV6, 23)}
 _PROBE: Final = 3  # IP_PMTUDISC_PROBE: never fragment, and ignore what was learned about the path
 

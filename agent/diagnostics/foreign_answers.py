@@ -43,7 +43,7 @@ class ForeignAnswers:
         self._counts = {
             network.id: self._counts.get(network.id, spoofing.DropCount()) for network in networks
         }
-        async with self._watching:  # a router has only one temporary table
+        async with self._watching:  # A router can have only one temporary table.
             reports = await asyncio.gather(
                 *(
                     self._examine(dataplane, network, attachments)
@@ -71,7 +71,7 @@ class ForeignAnswers:
         with contextlib.suppress(SwarmError):  # the network has just left this node
             total = await dataplane.run_in(network.id, spoofing.dropped)
             recent = count.update(total, time.monotonic())
-            if recent or network.overlay.has_ipv6:  # nothing counts the drops of IPv6
+            if recent or network.overlay.has_ipv6:  # The kernel does not count IPv6 drops.
                 for port, ip in await _watch(dataplane, network.id):
                     sources[port].append(ip)
 

@@ -218,7 +218,7 @@ def _is_plain(data: bytes, name: bytes) -> bool:
     options = rest[11:]
     return (
         name.find(0) == len(name) - 1
-        and name.isascii()  # unlike a compression pointer
+        and name.isascii()  # This rules out a compression pointer.
         and (not rest or (data[11] == 1 and rest.startswith(_OPT)))
         and (not options or options.startswith(_COOKIE + (len(options) - 4).to_bytes(2, "big")))
     )

@@ -85,7 +85,7 @@ def open_sockets(
                     udp = cleanup.enter_context(_bind(socket.SOCK_DGRAM, ports[0]))
                     tcp = cleanup.enter_context(_bind(socket.SOCK_STREAM, ports[1]))
                 table = _table(udp.getsockname()[1], tcp.getsockname()[1], others)
-                if listing is None:  # a deletion would look like damage
+                if listing is None:  # Only create: the monitor takes a deletion for damage.
                     nft.run("\n".join(change_commands(None, table, {}, {})))
                 elif compare.difference(table, listing):
                     nft.run("\n".join(replace_commands(table, {})))

@@ -19,7 +19,7 @@ Its own stub only listens on the host's loopback interface.
 def name_servers(path: Path = RESOLV_CONF) -> tuple[str, ...]:
     """Return the first three name servers in a resolv.conf file, or none if it is unreadable."""
     try:
-        with path.open("rb", buffering=0) as file:  # the cheapest way: it is polled
+        with path.open("rb", buffering=0) as file:  # Unbuffered is cheapest for polling.
             lines = file.readall().decode(errors="replace").splitlines()
     except OSError:
         return ()

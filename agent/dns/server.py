@@ -236,7 +236,7 @@ class Server:
                         data = await reader.readexactly(length)
                         idle.reschedule(loop.time() + IDLE)
                         await pipeline.acquire()
-                        async with self._tcp_turn:  # one query of all connections at a time
+                        async with self._tcp_turn:  # Handle one query at a time across connections.
                             # Not called here: an exception would end the servers of all containers.
                             loop.call_soon(partial(self._handle, data, reply, tcp=True))
                             await asyncio.sleep(0)
@@ -342,7 +342,7 @@ class Server:
                 if is_current and len(message) <= limit:
                     now = self._clock()
                     self._prepared.cache(query, message, now, tcp=tcp, of_engine=of_engine)
-            admit = None if has_engine else self.admit  # the container could forge such a reply
+            admit = None if has_engine else self.admit  # A container can forge engine replies.
             if admit and not await admit(messages.parse_answer_untrusted(message, query)):
                 return messages.reply_code(query, dns.rcode.SERVFAIL, limit)
             return message
@@ -409,7 +409,7 @@ def _without_addresses(
         try:
             address = ip_address(dns.reversename.to_address(query.question.name))
         except (dns.exception.DNSException, ValueError):
-            pass  # not below in-addr.arpa or ip6.arpa: a name like any other
+            pass  # It is not a reverse lookup, so treat it as an ordinary name.
         else:
             target = names.reverse(networks, address)
             if target is None:

@@ -83,7 +83,7 @@ class Channel:
         """
         if self._error is not None:
             raise self._error
-        self._socket.send(identity + query.data[2:])  # its buffer is empty
+        self._socket.send(identity + query.data[2:])  # The empty buffer never blocks.
         reply: asyncio.Future[tuple[bytes, int]] = self._loop.create_future()
         self._waiting = (query, identity, reply)
         return reply
@@ -164,7 +164,7 @@ async def ask_udp(
             reply = await channel.ask(query, identity)
         except BaseException as error:
             channel.close()
-            if reused and isinstance(error, OSError):  # a restarted engine has another port
+            if reused and isinstance(error, OSError):  # The engine may have changed ports.
                 continue
             raise
         if pool:

@@ -105,7 +105,7 @@ class RemoteEndpoints:
         if endpoint is not None and key not in self._stale:
             with self._track(endpoint.ip):
                 self._stale.add(key)
-                if self.network.encrypted:  # its host may return with another format
+                if self.network.encrypted:  # Its host may return with another ESP format.
                     self.by_key[key] = replace(endpoint, stale=True)
                 self._keys[endpoint.ip].sort(key=self._stale.__contains__)
 

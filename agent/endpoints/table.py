@@ -22,7 +22,7 @@ class Endpoint:
         record: its names, service and ports.
         local: whether the container runs on this node.
         silent: gossip has lost its node's agent.
-        restarting: that was so recently that the agent is expected back.
+        restarting: its node's agent was lost so recently that it is expected back.
         path_state: whether this network's tunnel reaches its node.
         vip: the record's virtual IP, if it is valid for the network.
     """
@@ -36,7 +36,7 @@ class Endpoint:
 
     @property
     def is_fallback(self) -> bool:
-        """Whether other backends take precedence. Clients with affinity outwait a restart."""
+        """Whether other backends take precedence. With affinity, a restart does not cause that."""
         has_affinity = self.record.balancing is not None and self.record.balancing.sticky
         return self.silent and not (has_affinity and self.restarting)
 

@@ -148,8 +148,6 @@ class DockerPlugin:
         log.info("engine.found", socket=str(self._docker.path), plugin=str(path))
         return self._group.create_task(self._engine.parts.serve_driver(sock, self._driver.calls))
 
-    # -- containers ------------------------------------------------------------------------------
-
     async def _follow_engine(self, networks: Networks) -> None:
         """Process engine events, and reconcile all endpoints whenever events may have been lost."""
         await self._engine.up()

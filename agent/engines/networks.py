@@ -103,7 +103,7 @@ class EngineNetworks:
         """
         self._lock = asyncio.Lock()
         self._listings = 0  # The number of list requests that provide() has started.
-        self._listed: Sequence[EngineNetwork] | None = None  # None after a change of ours
+        self._listed: Sequence[EngineNetwork] | None = None  # None after we change a network.
 
     async def run(self, in_use: Callable[[], Collection[str]]) -> None:
         """Keep the engine's networks up to date until cancelled.
@@ -176,7 +176,7 @@ class EngineNetworks:
 
         They have only the ID, the name and the flag ``internal``.
         """
-        async with self._locked():  # a new copy has its record only at the end
+        async with self._locked():  # A copy that is being created has no record yet.
             if not self._records.swarm_ids:
                 return {}
             known = await self._docker.networks()

@@ -81,7 +81,7 @@ def bind(path: Path) -> socket.socket:
     try:
         sock.bind(str(path))
         path.chmod(0o600)
-        sock.listen()  # calls wait from now on
+        sock.listen()  # From now on, calls queue in the backlog.
     except OSError:
         sock.close()
         raise

@@ -62,7 +62,7 @@ class SharedSubnets:
         self._of_runtimes: tuple[LocalSubnet, ...] = ()
         self._docker_pools: Sequence[Pool] = ()
         self._reserving = asyncio.Lock()
-        self._reserved_for: object = None  # the facts on which the last reservation was based
+        self._reserved_for: object = None  # The inputs of the last reservation.
         self._is_crowded = False
 
     @contextlib.contextmanager

@@ -143,7 +143,7 @@ class FastPath:
             if veto:
                 raise FixableHostError(veto.text, veto.remedy)
             self._load(earlier or in_router)
-        if self._programs is None:  # first, because they send packets through the routers' uplinks
+        if self._programs is None:  # Detach old programs now: they need the routers' uplinks.
             self.put_underlay(None)
 
     def _load(self, earlier: int | None) -> None:
@@ -162,7 +162,7 @@ class FastPath:
                     text = f"the kernel forbids its BPF programs {userns.IN_USER_NAMESPACE}"
                     raise FixableHostError(text, userns.USE_PRIVILEGED_HOST) from error
                 raise FixableHostError(str(error), KERNEL) from error
-        self._programs.bind("from_underlay", "resets")  # where the next agent looks for it
+        self._programs.bind("from_underlay", "resets")  # The next agent finds the map there.
         self._state = self._programs.map("state")
         self._generation = _STATE.unpack(libbpf.lookup(self._state, _ONLY, _STATE.size))[0]
         self.empty()
@@ -410,7 +410,7 @@ def _attach_router(
         libbpf.update(programs.map("uplink"), _ONLY, settings)
         in_host = tc.ingress(uplink[0])
         if interfaces.sealed:
-            programs.bind("into_router", "traffic")  # what was counted before it was sealed
+            programs.bind("into_router", "traffic")  # Keep the counts from before sealing.
             host.request(tc.delete_filter(in_host))
         else:
             program = programs.program("into_host")

@@ -81,7 +81,7 @@ def attach(netlink: RouteSocket, index: int, programs: libbpf.Programs) -> None:
     if not has_tcx():
         netlink.request(tc.add_qdisc(index))
     qdisc = tc.qdiscs(netlink).get(index)
-    for place in (EGRESS, INGRESS):  # in this order, because the next agent looks for the first
+    for place in (EGRESS, INGRESS):  # The next agent looks for EGRESS, so attach it first.
         program = programs.program(place.program)
         wanted = programs.program_id(place.program)
         in_tcx = tcx_id(index, place)

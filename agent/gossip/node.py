@@ -137,8 +137,6 @@ class GossipNode:
         self.db.direct_messages = []
         return messages
 
-    # -- seeds -----------------------------------------------------------------------------
-
     def set_seeds(self, seeds: Iterable[tuple[str, int]]) -> None:
         """Set the seed addresses, and schedule joins to those that are not members yet.
 

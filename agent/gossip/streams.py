@@ -76,8 +76,6 @@ class GossipStreams:
         self._large_locks: dict[str, asyncio.Lock] = {}
         self._large_users: Counter[str] = Counter()  # frames by host, waiting or being read
 
-    # -- serving ---------------------------------------------------------------------------
-
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve a new connection, or close it if there are too many."""
         peer = writer.get_extra_info("peername")
@@ -136,8 +134,6 @@ class GossipStreams:
         self._node.rejects[reason] += 1
         self._log.debug("gossip.stream.rejected", reason=str(error))
 
-    # -- requests --------------------------------------------------------------------------
-
     async def send(self, request: StreamRequest) -> None:
         """Send a request and report its outcome to the node."""
         reply = None
@@ -165,8 +161,6 @@ class GossipStreams:
             return None
         finally:
             _close(writer)
-
-    # -- frames ----------------------------------------------------------------------------
 
     async def _write(self, writer: asyncio.StreamWriter, frame: bytes, host: str) -> None:
         self.traffic["stream_bytes_sent"] += len(frame)

@@ -64,7 +64,7 @@ class Timers:
         self.now = now
         self.stalled = 0.0
         self.slowdown = 1.0
-        self._late = 0.0  # since the speed was last adapted
+        self._late = 0.0  # Total lateness since the slowdown was last adapted.
         self._adapted_at = now
         self._outside = now  # the last reading of the caller's clock
         self._heap: list[tuple[float, int, Timer]] = []

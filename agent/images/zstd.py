@@ -37,7 +37,7 @@ def without_zstd(record: ImageRecord, blobs: BlobDirectory, *, skip: int) -> Ima
 def _unpack(layer: Blob, blobs: BlobDirectory) -> Blob:
     path = blobs.path(layer.diff_id)
     if not path.exists():
-        BlobWriter(blobs, layer.diff_id).discard()  # what an interrupted attempt has left
+        BlobWriter(blobs, layer.diff_id).discard()  # Delete an earlier attempt's data.
         writer = BlobWriter(blobs, layer.diff_id)
         try:
             for chunk in decompress(blobs.path(layer.digest)):

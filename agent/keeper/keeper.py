@@ -39,7 +39,7 @@ class _Queue:
         outdated = self._messages
         self._messages = protocol.send(self._writer, entries)
         for _ in range(outdated):
-            self.reader.recv(1)  # without room for descriptors, the kernel closes them
+            self.reader.recv(1)  # A plain recv() makes the kernel close the descriptors.
 
     def extend(self, entries: Collection[Held]) -> None:
         self._messages += protocol.send(self._writer, entries)
@@ -163,7 +163,7 @@ class SocketKeeper:
         if self._queues:
             # Compatibility with 0.4: after a downgrade, the keeper reads only the main queue.
             main, ports = self._queues
-            with contextlib.suppress(OSError):  # then the ports are free until the next daemon runs
+            with contextlib.suppress(OSError):  # If this fails, the ports are not held.
                 ports.replace(())
                 main.extend(list(self._open_entries([PORT])))
         for held in self._held.pop(API, ()):

@@ -143,7 +143,7 @@ def listen(path: Path, kind: socket.SocketKind) -> socket.socket:
     staged.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, kind) as control:
         control.bind(str(staged))
-        staged.chmod(0o600)  # whoever connects gets the sockets
+        staged.chmod(0o600)  # Any client that connects receives the sockets.
         control.listen()
         staged.replace(path)
         return control.dup()

@@ -30,7 +30,7 @@ python=$2; shift 7; exec "$python" -X "$0" -P -m agent.dns_standby "$@"
 
 
 def is_downgraded() -> bool:
-    """Return whether a release whose keeper takes no stop orders has replaced this one."""
+    """Return whether an older release, whose keeper takes no stop orders, is now installed."""
     return not _ENTRY_POINT.exists()
 
 

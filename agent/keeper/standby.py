@@ -110,7 +110,7 @@ class Standby:
             await self.without_successor(lambda: _run_api(held))
 
     async def without_successor(self, duty: Callable[[], Awaitable[None]]) -> None:
-        """Wait until no daemon is taking over, run a duty until one does, and then pause."""
+        """Run a duty once no daemon is taking over, and cancel it when one does. Then pause."""
         await self._successor.until(lambda: self._successor.value is None)
         await first_of(self._successor.until(lambda: self._successor.value), duty())
         await asyncio.sleep(POLL_SECONDS)

@@ -108,7 +108,7 @@ class _Tree:
                 time.sleep(pause)
                 pause = min(2 * pause, _MAX_PAUSE)
                 for pid in tuple(self._held):
-                    with suppress(ProcessLookupError):  # killed; the next round collects it
+                    with suppress(ProcessLookupError):  # It was killed. The next round reaps it.
                         if self._advance(pid):
                             pause = _MIN_PAUSE
         except OSError as error:  # the host forbids ptrace, or a debugger is attached

@@ -119,7 +119,7 @@ async def restore(
 async def _enter_as_manager(member: Member, addresses: Addresses) -> MemberInfo:
     """Join the cluster that this node's own manager has just created or restored."""
     config = await member.state_dir.load_manager_config()
-    for key in ("log", "log_cert", "host_routes"):  # the manager has them now
+    for key in ("log", "log_cert", "host_routes"):  # The store has these settings now.
         config.pop(key, None)
     await member.state_dir.save_manager_config(config)
     credentials = await load_credentials(member.settings)

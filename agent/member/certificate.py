@@ -46,7 +46,7 @@ async def load_credentials(settings: Options, unlock_key: bytes = b"") -> Creden
     store = KeyStore(settings.state_dir / CERTIFICATES)
     try:
         credentials = await on_disk(store.load, unlock_key or None)
-    except LockedError:  # by autolock; the running manager has the key
+    except LockedError:  # With autolock, only the running manager has the key.
         key = await ManagerClient(settings.run_dir).unlock_key()
         credentials = await on_disk(store.load, key)
     if credentials is None or credentials.cert_pem is None:

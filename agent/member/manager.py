@@ -140,7 +140,7 @@ class ManagerProcess:
         configure: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
     ) -> None:
         self._configure = configure
-        self._is_outdated = False  # the process has an earlier configuration
+        self._is_outdated = False  # True if the process runs with an old configuration.
         self._run_dir = run_dir
         self._keystore = KeyStore(state_dir / CERTIFICATES)
         self._pid_path = run_dir / PID_FILE
@@ -159,7 +159,7 @@ class ManagerProcess:
         ]
         self._serving = False
         self._failure = ""  # why the last process has ended, until another one serves
-        self._settled = asyncio.Event()  # the manager serves, or has ended
+        self._settled = asyncio.Event()  # Set once the manager serves or has ended.
         self._unlock_key = ""
         self._unlocked = asyncio.Event()
         self._has_read_key = asyncio.Event()

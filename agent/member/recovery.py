@@ -96,7 +96,7 @@ def _ignored_network_options(options: ClusterOptions, cluster: Cluster) -> Itera
 
 
 async def _retry(request: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a request that is not refused. A new leader also changes the objects itself."""
+    """Retry a request unless it is refused. It may conflict with the new leader's own changes."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + RETRY_SECONDS
     backoff = Backoff(0.05, 1.0)

@@ -129,7 +129,7 @@ class CertificateRenewer:
     def demand(self, role: Role) -> None:
         """Schedule a renewal that a manager has requested. It is retried until it succeeds."""
         if role is Role.MANAGER and is_manager(self.credentials):
-            self._schedule.role = None  # a demotion may have been undone
+            self._schedule.role = None  # Cancel a pending demotion.
             self._fast_checks = FAST_FILE_CHECKS
         else:
             self._schedule.demanded(role, time.time())

@@ -52,7 +52,7 @@ async def notify_unseen_nodes(
     """Send this manager's address to the nodes that have not connected since a restore, if any."""
     hosts: tuple[str, ...] = ()
     for _ in range(int(NOTICE_SECONDS / NOTICE_INTERVAL / NOTICES_PER_LIST)):
-        with contextlib.suppress(SwarmError):  # the last list will do
+        with contextlib.suppress(SwarmError):  # Keep using the last list.
             hosts = await manager.node_addresses(only_unseen=True)
             if not hosts:
                 return

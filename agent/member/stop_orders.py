@@ -67,7 +67,7 @@ class KeeperBriefer:
         await self._listener.finish_stops()
 
     async def stop_listening(self) -> None:
-        """Leave the port to gossip, and further stops to the node's assignments."""
+        """Release the port for gossip. From now on, tasks are stopped through assignments."""
         await cancel(self._listening)
 
     def contact(self, info: MemberInfo) -> KeeperContact | None:

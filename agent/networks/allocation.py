@@ -150,7 +150,7 @@ class Allocations:
                     task = await self._request(target, container_id, addresses)
                 except (UnavailableError, StaleError):
                     continue
-                except SwarmError:  # the addresses may be taken by a task that is on its way
+                except SwarmError:  # An earlier attempt may have taken the addresses.
                     if not addresses or not await self._assignments.until(arrived, RETRY):
                         raise
             return task
@@ -195,8 +195,6 @@ class Allocations:
             container=ContainerStatus(container_id=container_id),
         )
         self._session.report(task_id, status)
-
-    # -- release -------------------------------------------------------------------------------
 
     def release(self, task_id: str) -> None:
         """Release an attachment as soon as a manager can be reached."""

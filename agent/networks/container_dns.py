@@ -50,7 +50,7 @@ class ContainerDns:
         first = attachments[0]
         interface = limited_interface(attachments)
         if first.waiting and not netns_exists(first.netns):
-            return  # older engines create the namespace after they have connected it
+            return  # Older engines create the namespace only after connecting it.
         gate = self._local.policy.gate
         await self.service.serve(
             container_id,
@@ -113,7 +113,7 @@ class ContainerDns:
         try:
             ip = ipaddress.ip_address(server)
         except ValueError:
-            return False  # it has a port, which no engine accepts
+            return False  # It includes a port, which no engine accepts.
         network = self._local.by_id[attachment.network_id]
         routes = (route.prefix for route in network.overlay.options.routes)
         is_routed = any(ip in prefix for prefix in routes if prefix.prefixlen)

@@ -80,7 +80,7 @@ class NetworkFiles:
         record = {key.name: getattr(attachment, key.name) for key in dataclasses.fields(attachment)}
         owner = record.pop("owner")  # saved as the two flags that every release reads
         record |= {"foreign": owner.is_foreign, "engine": owner is NetnsOwner.DOCKER}
-        write_json(path, record, indent=None)  # only then does json use its C encoder
+        write_json(path, record, indent=None)  # With an indent, json skips its fast C encoder.
 
     def delete_attachment(self, endpoint_id: str) -> None:
         (self._attachments / f"{endpoint_id}.json").unlink(missing_ok=True)
@@ -225,7 +225,7 @@ class GossipCache:
 
 
 def _silence_line(table: str, key: str, *, restarting: bool) -> str:
-    """Return a line with three fields, which releases before 0.8 skip."""
+    """Encode an entry's silence as a line with three fields, which releases before 0.8 skip."""
     return json.dumps([table, key, restarting]) + "\n"
 
 

@@ -118,7 +118,7 @@ class Lans:
         for network in networks:
             if network.id not in self.by_id:
                 self._add(network)
-                with contextlib.suppress(HostError):  # the next agent asks the engine, too
+                with contextlib.suppress(HostError):  # The next agent can also ask the engine.
                     self._files.prepare()
                     self._files.save_network(network)
         return removed
@@ -133,7 +133,7 @@ class Lans:
         for endpoint_id, attachment in wanted.items():
             if self._attachments.get(endpoint_id) != attachment:
                 self._attachments[endpoint_id] = attachment
-                with contextlib.suppress(HostError):  # the next agent asks the engine, too
+                with contextlib.suppress(HostError):  # The next agent can also ask the engine.
                     self._files.save_attachment(attachment)
                 self._announce(attachment)
 

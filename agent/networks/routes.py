@@ -157,8 +157,6 @@ class Routes:
             self.outdated = True
             self._changed()
 
-    # -- endpoints on this node ----------------------------------------------------------------
-
     def put_local(self, attachment: Attachment) -> None:
         if self._used:
             self.local[attachment.endpoint_id] = attachment
@@ -211,8 +209,6 @@ class Routes:
         self.own = {
             key: claim for key, claim in self.own.items() if claim.holder in self._addresses
         }
-
-    # -- gossip --------------------------------------------------------------------------------
 
     def put_claim(self, key: str, value: bytes) -> None:
         """Add or replace the claim of another node.

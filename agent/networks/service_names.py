@@ -142,6 +142,6 @@ def put(names: NameTable, service: pb.ServiceName) -> None:
             service_id=service.service_id,
             virtual_ips=virtual_ips,
             aliases=tuple(service.aliases),
-            disabled=True,  # a container or running service of the same name comes first
+            disabled=True,  # A container or running service of this name takes precedence.
         )
         names.put(service.network_id, key, record)

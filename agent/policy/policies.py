@@ -311,7 +311,7 @@ class Policies:
         network.changed = set()
         if table is None:
             table = network.table = NetworkTable(secrets.randbelow(rules.GENERATIONS))
-            self.updates.set()  # for the ingress network
+            self.updates.set()  # The ingress network's rules depend on this table.
         elif any(table.members.get(ip, new) != new for ip, new in changes.items()):
             await self._announce(network_id)
         change = table.update(description, changes)

@@ -240,7 +240,7 @@ class ClientFilter:
             if self._is_written:
                 return
             table = allowlist_rules.table(chain.from_iterable(self._filters.values()))
-            self._save_script(table)  # first, because an earlier daemon's keeper may be using it
+            self._save_script(table)  # Do this first: an earlier daemon's keeper may be using it.
             self._is_written = True  # a change during the write resets this
             try:
                 if table is None:

@@ -380,7 +380,7 @@ class RoutingMesh:
             if earlier.exist:
                 table, elements = compat_connections.with_marks(table, subnets, addresses)
             else:
-                ingress.connected = None  # connect again, without their routes
+                ingress.connected = None  # Reconnect without the old connections' routes.
         await self._dataplane.tables(TableWriter.put, HOST, table, elements)
 
     async def _update_nodes(self, ingress: _Ingress, nodes: frozenset[MeshNode]) -> None:

@@ -112,8 +112,6 @@ class MeshMembers:
             change = MeshChange()
             service_ids = set()
 
-    # --- addresses and nodes -----------------------------------------------------------------
-
     def _follow_addresses(self, change: MeshChange) -> None:
         remote = self._endpoints.remote
         if remote.network is not self.network:
@@ -177,8 +175,6 @@ class MeshMembers:
     def _outdate_tasks_at(self, addresses: Iterable[IPAddress]) -> None:
         for ip in addresses:
             self._outdated_keys |= dict.fromkeys(self._keys.get(ip, ()))
-
-    # --- services and tasks ------------------------------------------------------------------
 
     def _follow_descriptions(
         self, described: Mapping[str, Mapping[Port, ServicePort]], needs_description: bool

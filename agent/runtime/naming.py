@@ -6,7 +6,7 @@ from collections.abc import Container
 from random import Random
 from typing import Final
 
-ADJECTIVES: Final = (  # noqa: SIM905  # words one can read
+ADJECTIVES: Final = (  # noqa: SIM905  # Easier to read than a list.
     "amber ample brave bright brisk calm candid civil clear clever cosy crisp daring deft eager "
     "earnest fair fleet fond frank gentle glad golden hardy hearty humble jolly keen kind lively "
     "loyal lucid mellow merry mild modest neat nimble noble patient placid plucky polite prompt "
@@ -14,7 +14,7 @@ ADJECTIVES: Final = (  # noqa: SIM905  # words one can read
     "warm wise witty"
 ).split()
 
-NOUNS: Final = (  # noqa: SIM905  # words one can read
+NOUNS: Final = (  # noqa: SIM905  # Easier to read than a list.
     "alder anchor aspen badger beacon birch bison bridge brook canyon cedar comet compass condor "
     "coral crane delta dune ember falcon fern finch fjord forge gannet glacier grove harbour hazel "
     "heron ibis island juniper kestrel lagoon lantern larch lark lynx maple marten meadow merlin "

@@ -473,7 +473,7 @@ class Runtime:
             if container.current.state.over:
                 return container.current.exit_code or 0
             if (container.path / "failure.json").exists():
-                await container.started.wait()  # it has no monitor to wait for
+                await container.started.wait()  # A failed start leaves no monitor process.
                 continue
             await oci.ConmonProcess(container.path, container.current.spec.id).ended()
             await self._check_monitor(container)

@@ -156,12 +156,12 @@ class SessionCore:
         self._report_at: float | None = None
         self._outputs: list[SessionOutput] = []
         self._backoff = 0.0
-        self._failures = 0  # attempts since the last session
-        self._timeouts = 0  # those of the attempts that timed out
+        self._failures = 0  # Failed attempts since the last session.
+        self._timeouts = 0  # How many of those attempts timed out.
         self._register_timeout = ANSWER_TIMEOUT
         self._registering_since = 0.0
         self._is_connecting = False  # the current attempt has a new connection, not yet accepted
-        self._latency = 0.0  # of the slowest recent answer
+        self._latency = 0.0  # The duration of the slowest recent answer.
         self._is_urgent = False  # a user is waiting for the session
         self._is_told_to_wait = False  # a busy manager has sent a retry delay
         self._keeps_connection = False  # the next attempt reuses the connection
@@ -314,7 +314,7 @@ class SessionCore:
         return min(delay, max(latest - now, PROBE_PERIODS * period))
 
     def other_managers(self) -> list[Peer]:
-        """Return the known managers apart from the current one, those that have failed last."""
+        """Return the other known managers. Those that have failed recently come last."""
         others = [peer for peer in self.managers.peers if peer != self.peer]
         self._rng.shuffle(others)
         return sorted(others, key=self.managers.weight, reverse=True)
@@ -411,7 +411,7 @@ class SessionCore:
             self.managers.observe(self.peer, FAILURE)
         waited = now - self._registering_since if self._deadline else 0.0
         if is_cut_off and waited >= SLOW_ATTEMPT:
-            self._backoff = 0.0  # the attempt was slow enough, and put no load on the manager
+            self._backoff = 0.0  # No backoff: the attempt was slow, and reached no manager.
         self._pause(reason, now, retry_after, was_accepted=was_accepted)
 
     # -- transitions -------------------------------------------------------------------------

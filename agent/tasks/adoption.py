@@ -135,7 +135,7 @@ class AdoptedContainer(ImageContainer):
     async def healthy(self) -> None:
         if not self._was_healthy:
             await super().healthy()
-        self._was_healthy = False  # for the next start
+        self._was_healthy = False  # The next start must pass the health check again.
 
     async def remove(self) -> None:
         await super().remove()

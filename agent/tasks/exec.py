@@ -90,7 +90,7 @@ class _Stream:
             async with command:
                 await self._copy(command)
             return
-        while await self._call.read():  # until the manager has the result
+        while await self._call.read():  # Wait until the manager ends the call.
             pass
 
     async def _copy(self, command: CommandSession) -> None:

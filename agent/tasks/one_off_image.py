@@ -44,7 +44,7 @@ class OneOffContainer(ImageContainer):
             await super().fetch()
         _apply(await self.handshake.wait_for_client(), self._spec)
         self._hostname = self._spec.hostname
-        self._spec.ClearField("hostname")  # or it would become a name of this task in DNS
+        self._spec.ClearField("hostname")  # It would otherwise become a DNS name of the task.
 
     async def create(self) -> None:
         with self.handshake.reporting():
@@ -97,7 +97,7 @@ class OneOffContainer(ImageContainer):
 def _apply(command: Command, spec: specs_pb2.ContainerSpec) -> None:
     """Change a container's spec as ``docker compose run`` does. No templates are expanded."""
     if command.entrypoint is not None:
-        spec.command[:] = command.entrypoint or [""]  # [""] removes the image's
+        spec.command[:] = command.entrypoint or [""]  # [""] clears the image's command.
         spec.ClearField("args")
     if command.argv:
         spec.args[:] = command.argv

@@ -93,7 +93,7 @@ class OutageGuard:
         await self._await_outage()
         await self._find_adopted_process()
         while True:
-            await asyncio.sleep(POLL)  # there is no notification for another namespace's process
+            await asyncio.sleep(POLL)  # Poll: there is no notification for this.
             if not engine.is_up and self._has_ended() and not self._needs_exit_code():
                 raise ContainerLostError("the container ended while its engine was down")
             if is_long_outage(engine, session):

@@ -1,4 +1,4 @@
-"""Leads a service's names to the task itself, inside the containers of a Compose project.
+"""Resolves a service's names to the task itself, inside the containers of a Compose project.
 
 Servers can then listen on their own name, and health checks work before DNS lists the task.
 """

@@ -107,7 +107,7 @@ class TaskRunner:
         return {task_id: observed for task_id, observed in containers.items() if observed}
 
     def _start(self, task: Task, *, has_image: bool) -> None:
-        if self._is_leaving:  # it would be left running without its networks
+        if self._is_leaving:  # A new task would be left without its networks.
             return
         self._tasks[task.id] = self._service_task(task, has_image=has_image)
         run = self._group.create_task(self._run(task.id))
@@ -145,7 +145,7 @@ class TaskRunner:
         with contextlib.suppress(ResumeAgainError):
             await known.run()
         del self._tasks[task_id]
-        if task := self._session.task(task_id):  # it is still assigned, or again
+        if task := self._session.task(task_id):  # The task is still assigned to this node.
             self._start(task, has_image=task.spec.container is not None)
 
     def _containers(self) -> list[tuple[Task, TaskContainer]]:
@@ -190,12 +190,12 @@ class TaskRunner:
                 if is_orphan and not self._is_leaving:
                     log.info("task.orphaned", task=task.id)
                     ended = replace(task, status=TaskStatus(state=TaskState.ORPHANED))
-                    self._start(ended, has_image=has_image)  # its successors wait for it
+                    self._start(ended, has_image=has_image)  # Its replacements wait until it stops.
                     self._tasks[task.id].update(None)
             known = (*self._tasks, *(task.id for task in session.tasks()))
             remove_others(self._host.settings.run_dir, set(map(workload_id, known)))
             if engine.value == seen:
-                if not seen.problem:  # otherwise, containers may run unseen
+                if not seen.problem:  # During an outage, some containers may be unknown.
                     self._host.networks.clients.keep_tasks(known)
                 await engine.changed(CLEANUP_SECONDS)
 

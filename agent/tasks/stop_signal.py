@@ -10,7 +10,7 @@ from typing import Final
 from agent.tasks.container import TaskContainer
 
 POLL: Final = 0.5
-"""Seconds between two looks at a container whose stop an earlier process has begun."""
+"""Seconds between checks of a container that an earlier process has begun to stop."""
 
 KILL_MARGIN: Final = 2.0
 """Seconds after such a grace period in which ``OrderListener.finish_stops`` kills the container."""
@@ -33,7 +33,7 @@ class StopSignal:
 
     @property
     def was_sent(self) -> bool:
-        """Whether an earlier process has sent it, so that the task's exit code says nothing."""
+        """Whether an earlier process has sent the signal, so that the exit code is no failure."""
         return self._sent_at is not None
 
     async def stop(self, container: TaskContainer, grace: float) -> None:

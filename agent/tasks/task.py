@@ -128,7 +128,7 @@ class ServiceTask:
         self.is_stray = Watched(task.status.state >= TaskState.COMPLETE)
         self._is_live = False
         self._has_listened = False
-        self._state = task.status.state  # as last reported
+        self._state = task.status.state  # The state that was last reported.
         self._changes = Changes()
         self._message, self._warnings = split_warnings(task.status.message)
 
@@ -345,7 +345,7 @@ class ServiceTask:
         except CommandError as error:
             await self._end(TaskState.FAILED, str(error))
             return False
-        self._message = _MESSAGES[TaskState.RUNNING]  # also if it ends before that is reported
+        self._message = _MESSAGES[TaskState.RUNNING]  # Kept even if the task ends at once.
         return True
 
     async def _find_container(self) -> Observed | None:
@@ -490,7 +490,7 @@ class ServiceTask:
         return service is not None and bool(service.portless)
 
     def _is_like_portless_peers(self) -> bool:
-        """Return whether this spec is known to run without listening, and no peer is a server.
+        """Return whether another task runs this spec without listening, and none listens.
 
         A changed spec may crash or listen. A peer that listens may be the task's predecessor, which
         has to serve until this one does.
@@ -504,7 +504,7 @@ class ServiceTask:
             self._networks.set_portless(self._id, self._digest)
 
     async def _check_sockets(self, *, is_late: bool) -> bool:
-        """Announce changes to a running task's sockets. Return whether no check needs to follow."""
+        """Announce changes to a running task's sockets. Return whether checking can stop."""
         if not self._may_be_portless or not overlays(self.task):
             return await self._check_ipv6()
         await self._check_listening()
@@ -569,7 +569,7 @@ class ServiceTask:
             output = observed.health_output if observed else ""
             observed = self.container.observed
             code = observed.exit_code if observed else 0
-            cause = "dockerexec: unhealthy container"  # Docker's words, which monitors look for
+            cause = "dockerexec: unhealthy container"  # Monitoring tools match this text.
             if code:
                 cause = f"task: non-zero exit ({code}): {cause}"
             await self._end(TaskState.FAILED, f"{cause}\n{output}".strip())
@@ -622,7 +622,7 @@ class ServiceTask:
         drain_seconds = timing.drain if configured_grace is None else configured_grace
         deadline = started + timing.propagation + drain_seconds
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline):  # A stalled data plane cannot count them.
+            async with asyncio.timeout_at(deadline):  # Counting may hang with the data plane.
                 while not ended.done() and worthwhile():
                     if not await self._networks.count_connections(container_id):
                         break

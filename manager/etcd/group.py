@@ -236,7 +236,7 @@ class Group:
             self._guard = tasks.create_task(self._await_end(leader.term, member.addr))
 
     async def _await_end(self, term: int, addr: str) -> None:
-        while not await self._has_ended(addr):  # noqa: ASYNC110  # it waits itself
+        while not await self._has_ended(addr):  # noqa: ASYNC110  # The call itself waits.
             await asyncio.sleep(GUARD_SECONDS)
         log.info("leader.ended", addr=addr)
         self._gone = term

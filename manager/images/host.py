@@ -24,7 +24,7 @@ class HostSockets:
 
     def __init__(self, run_dir: Path) -> None:
         self._run_dir = run_dir
-        self._containerd: dict[Path, tuple[str, str] | None] = {}  # Docker is slow to tell it
+        self._containerd: dict[Path, tuple[str, str] | None] = {}  # Asking Docker is slow.
 
     def engine(self) -> Path:
         """Return the engine's socket or, if the agent names none, the slower one of our proxy."""

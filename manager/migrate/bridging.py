@@ -51,7 +51,7 @@ class Bridging:
         for task in filter(_is_live, tasks):
             is_inspected = task.node_id == own_node_id and choice.admins is not None
             for network_id in (attachment.network.id for attachment in task.networks):
-                if _is_admin(task.spec):  # it may be older than its service's spec
+                if _is_admin(task.spec):  # The task may run an older spec than its service.
                     self._admins[network_id].add(f"service {task.service_annotations.name}")
                 elif task.spec.HasField("attachment") and not is_inspected:
                     self._unseen[network_id].add(hostnames.get(task.node_id) or task.node_id)

@@ -187,7 +187,7 @@ def _run(control: socket.socket) -> None:
         control.setblocking(False)
         stderr.write_in_background()
         uvloop.run(_serve_commands(control))
-    except BaseException:  # the manager notices that this process has ended
+    except BaseException:  # Log it. The manager notices the exit.
         log.exception("front.failed")
     finally:
         _exit(1)

@@ -1,4 +1,4 @@
-"""Names a manager's stalled parts, and gives up its leadership while one of them is stalled.
+"""Reports a manager's stalled parts, and gives up its leadership while one is stalled.
 
 Raft itself replaces a leader whose disk or event loop is stalled.
 """
@@ -59,5 +59,5 @@ class Watchdog:
             raise
         except SwarmError as error:
             log.warning("leader.handover_failed", detail=str(error))
-            if parts != [Part.ALLOCATOR]:  # it waits for the log, which a restart cannot change
+            if parts != [Part.ALLOCATOR]:  # A restart cannot help it: it waits for the log.
                 raise UnavailableError(f"no progress in: {names}") from error

@@ -130,9 +130,9 @@ class RaftCore:
         self._saving_voters: dict[int, int] = {}
         """The tick at which each voter last said that it is saving its vote for this member."""
         self._election_until = 0
-        """The tick until which the election in which this member has voted is not disturbed."""
+        """The tick until which this member lets the election that it has voted in proceed."""
         self._next_yield = 0
-        """The tick from which this member may hand over to one with a faster disk."""
+        """The earliest tick at which this member may hand over to one with a faster disk."""
         # Maps the ID (context) of each pending read to the tick at which it was requested.
         self._reads: dict[int, int] = {}
         self._read_results: list[ReadResult] = []
@@ -639,7 +639,7 @@ class RaftCore:
 
     @property
     def _is_saving_vote(self) -> bool:
-        """Whether an election still waits for this member's disk, so that no other should start."""
+        """Whether this member is still saving its vote, so that no new election should start."""
         return self.vote is not None and (self.term, self.vote) != self._durable
 
     @property

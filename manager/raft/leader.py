@@ -148,7 +148,7 @@ class RaftLeader:
         self.uncommitted_bytes += entry.size
         if kind is EntryKind.MEMBERSHIP:
             self._track_members()
-            self._answer_confirmed_reads()  # they may be waiting for a member that is gone
+            self._answer_confirmed_reads()  # Reads may be waiting for a removed member.
         return entry.index
 
     def change_membership(self, change: ConfChange) -> int:
@@ -227,7 +227,7 @@ class RaftLeader:
             progress.pace.tick(progress.match, log.last_index)
 
     def is_stalled(self, patience: int) -> bool:
-        """Return whether the leader's write is so far behind that an election costs less."""
+        """Return whether the leader's disk is so far behind that an election would be quicker."""
         if self.ticks_behind < self._writes.timeout + patience:
             return False
         successor = self._best_successor()

@@ -20,7 +20,7 @@ WINS: Final = 3
 """Number of the leader's writes in a row that a follower must outpace to become the leader."""
 
 HANDOVER_TICKS: Final = round(timing.HANDOVER_INTERVAL / timing.RAFT_TICK)
-"""Least time between a member's part in a handover and its next handover to a faster member."""
+"""Minimum ticks after a handover before its participants may hand over to a faster member."""
 
 
 @dataclass(slots=True)

@@ -47,7 +47,7 @@ class FollowerProgress:
     silent_ticks: int = 0
     """Ticks since then, including those that a late leader has skipped."""
     ticks_behind: int = 0
-    """Ticks for which the follower has stored none of the leader's stored entries that it lacks."""
+    """Ticks for which the follower has been behind the leader's disk without any progress."""
     pace: Pace = field(default_factory=Pace)
     read_round: int = 0
     """The last heartbeat round that the follower confirmed."""

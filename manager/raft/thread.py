@@ -244,7 +244,7 @@ class _MachineProxy:
 
     def capture(self) -> Callable[[], bytes]:
         captured = self.send(self._machine.capture)
-        return lambda: captured.result()()  # noqa: PLW0108  # it must wait later, not now
+        return lambda: captured.result()()  # noqa: PLW0108  # Defer the wait.
 
     def send(self, call: Callable[[], T], *, may_refuse: bool = False) -> Future[T]:
         """Queue a call for the main loop, and return a future for its result.

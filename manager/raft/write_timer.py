@@ -1,4 +1,4 @@
-"""Tells a disk that hangs from one that is merely slow. This module does no I/O."""
+"""Distinguishes a hanging disk from a slow one. This module does no I/O."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ class Policies:
 
 
 def _changed_services(commit: Commit) -> set[str]:
-    if TableId.SERVICE not in commit.topics:  # a network that grows changes all its nodes
+    if TableId.SERVICE not in commit.topics:  # Skip commits that change many nodes.
         return set()
     return {change.item.id for change in commit.changes if change.table is TableId.SERVICE}
 

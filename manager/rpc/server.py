@@ -229,7 +229,7 @@ class RpcServer:
         if isinstance(error, SwarmError) and not isinstance(error, InvariantError):
             text = _shortened(str(error))
             log.debug("rpc.failed", rpc=method.full_name, code=error.status, detail=text)
-            if method.server_streaming:  # thousands of streams end with a leader's term
+            if method.server_streaming:  # Thousands of streams end when a leader's term does.
                 await self.pacer.next()
             metadata = [(FROM_MANAGER_KEY, str(isinstance(error, LEADER_CHANGED)).lower())]
             if isinstance(error, BusyError | TermEndedError) and error.retry_after is not None:

@@ -75,6 +75,6 @@ def _needs_node(slot: Slot, task: Task, node: Node) -> bool:
         return True  # the slot of a global service cannot move
     is_stopping = task.status.state is TaskState.RUNNING and not is_active(task)
     if is_stopping and not meaning_of(node).takes_orders:
-        return True  # it runs on, even if its replacement has started
+        return True  # The task keeps running until its node returns.
     is_unsettled = slot.state.update is not None and slot.state.settled_at is None
     return is_unsettled and task.status.state < task.desired_state

@@ -70,7 +70,7 @@ def _blockers(view: View, task: Task, waiting: Sequence[Task], now: int) -> set[
         kept = [task.id] if node.id == task.node_id else []
         if chooser.choose_in_place(node, stopping={task.id, *stopping}, kept=kept) is None:
             return False
-        chooser = NodeChooser(view, service, now, {})  # the old one has reserved the room
+        chooser = NodeChooser(view, service, now, {})  # The old chooser has reservations.
         return True
 
     blockers: set[str] = set()

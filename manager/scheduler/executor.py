@@ -176,7 +176,7 @@ def _is_stale(slot: Slot, tasks: Sequence[Task]) -> bool:
         if planned is None or planned.desired_state is not TaskState.SHUTDOWN:
             continue
         if task.status.state is TaskState.RUNNING and planned.status.state < TaskState.RUNNING:
-            return True  # it has begun to serve, so it may have to stay
+            return True  # The task has started since the plan, so it may have to stay.
     # A task that has ended meanwhile, such as a job's, may need no replacement.
     replaced = [task for task in slot.tasks if task.slot_state and task.slot_state.vacated]
     if slot.head is not None and (slot.new is not None or slot.state.vacated):

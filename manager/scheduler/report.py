@@ -135,7 +135,7 @@ class _Reporter:
         for slot in survey.wanted:
             state = self._slots.planned(slot)
             if survey.is_failing and state[0] not in {SlotPhase.RUNNING, SlotPhase.OUTDATED}:
-                state = SlotPhase.STARTING, SCHEDULER_WAIT  # the planner has not got this far
+                state = SlotPhase.STARTING, SCHEDULER_WAIT  # The slot is not planned yet.
             yield describe(slot, state)
         for slot in survey.frozen:
             if slot.head is not None and (slot.is_occupied or self._is_job):

@@ -101,7 +101,7 @@ class SlotReporter:
             return SlotPhase.BLOCKED, absence
         if task.status.state >= TaskState.READY:
             text = "waiting for a task to start, or to pass its health check"
-            if task.status.err:  # the output of a check that fails
+            if task.status.err:  # This is the output of a failing health check.
                 text = f"waiting for a health check: {task.status.err.splitlines()[-1]}"
             return SlotPhase.STARTING, RolloutWait(WaitCause.HEALTH, text, node_id=task.node_id)
         # While a node downloads an image, the message has its progress.

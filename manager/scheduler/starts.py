@@ -177,7 +177,7 @@ class Starter:
         return choice or self._choose_in_place(slot, earlier)
 
     def _choose_in_place(self, slot: Slot, earlier: list[Task]) -> Choice | None:
-        """Choose the node of the first of a slot's earlier tasks, counting their room as free."""
+        """Try to place a replacement on the node of the task that it replaces."""
         earlier = [task for task in earlier if slot.home in {"", task.node_id}]
         node = self.view.nodes.get(earlier[0].node_id) if earlier else None
         if node is None:

@@ -148,7 +148,7 @@ class _Rules:
 
 
 def _values_without_effect(placement: TaskPlacement, service: Service) -> Iterator[tuple[str, str]]:
-    """Yield a message and advice for each kind of value that would not do what it suggests."""
+    """Yield a message and advice for each kind of value that would have no effect."""
     spec = service.spec
     if spec.replicated is not None and not placement.slot:
         yield "slot 0 is not a replica of a replicated service", "number the slots from 1"

@@ -21,7 +21,7 @@ def state_for_next_log(store: Store) -> SavedState:
     if cluster.log_move is None:
         raise InvariantError("the log is still in use")
     snapshot: store_pb2.StoreSnapshot = codec.encode(codec.loads(StoreSnapshot, store.snapshot()))
-    snapshot.ClearField("receipts")  # not all managers have the same ones
+    snapshot.ClearField("receipts")  # Receipts differ between managers.
     index = cluster.meta.version.index + 1
     for record in snapshot.records:
         if TableId(record.table) is TableId.CLUSTER:

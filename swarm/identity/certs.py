@@ -454,7 +454,7 @@ def load_key(key_pem: bytes) -> PrivateKey:
     except (ValueError, UnsupportedAlgorithm) as error:
         raise ValueError("the private key cannot be read") from error
     if not isinstance(key, PrivateKey):
-        raise ValueError("the private key is neither ECDSA nor RSA")  # noqa: TRY004  # content, not type
+        raise ValueError("the private key is neither ECDSA nor RSA")  # noqa: TRY004  # Bad content.
     return key
 
 

@@ -38,7 +38,7 @@ def _has_capabilities(*numbers: int) -> bool:
 
 
 def _may_set_up_namespace() -> bool:
-    """Try it in the calling thread, because seccomp or a user namespace may still forbid it."""
+    """Try to set up a namespace in this thread. seccomp or a user namespace may forbid that."""
     libc = ctypes.CDLL(None, use_errno=True)
     with Path("/proc/thread-self/ns/net").open("rb") as home:
         if libc.setns(home.fileno(), _CLONE_NEWNET) or libc.unshare(_CLONE_NEWNET):

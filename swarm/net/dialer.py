@@ -380,7 +380,7 @@ class TlsDialer:
     def _is_manager(self) -> bool:
         try:
             identity = None if self._credentials is None else self._credentials.identity
-        except CertificateError:  # the server rejects it, which is reported
+        except CertificateError:  # The server's rejection of it is reported.
             return False
         return identity is not None and identity.role is Role.MANAGER
 

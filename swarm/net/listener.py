@@ -384,7 +384,7 @@ class TlsListener:
             path = server_socket(self._directory, server)
             await upstream.adopt(await connect_unix(path, name=name))
         except OSError as error:
-            if server is Server.RAFT:  # normal while this manager joins
+            if server is Server.RAFT:  # This is normal while this manager joins.
                 log.debug("listener.raft.unavailable", peer=peer.address, detail=str(error))
             else:
                 self._reject(CloseReason.UPSTREAM, peer.address, error)

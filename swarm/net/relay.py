@@ -340,7 +340,7 @@ class TlsConnection(RelayConnection):
             while data := self.session.read(_READ_SIZE):
                 self._forward(data)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
-            self._flush()  # the reply to a key update
+            self._flush()  # Send any reply to a TLS key update.
             return
         except ssl.SSLError as error:
             if not isinstance(error, ssl.SSLZeroReturnError):

@@ -216,7 +216,7 @@ def list_tasks(
         for task in publishing:
             if task["ServiceID"] in services:
                 _with_addresses(services[task["ServiceID"]], task["Status"]["PortStatus"]["Ports"])
-    if options.quiet and not compat_output.is_selected():  # docker then prints full IDs
+    if options.quiet and not compat_output.is_selected():  # Like docker, print full IDs.
         options = ListOptions(options.filters, options.form, no_trunc=True, quiet=True)
     print_tasks(tasks, {node["ID"]: hostname(node) for node in nodes}, options, resolve=resolve)
 

@@ -123,7 +123,7 @@ def _normalised(original: ServiceSpec, cluster: ClusterState) -> ServiceSpec:
     constraints = spec.task.placement.constraints
     constraints[:] = [text for text in constraints if not text.startswith(CONSTRAINT_PREFIX)]
     if not spec.task.networks:
-        spec.task.networks.extend(spec.networks)  # their place before Docker's API 1.25
+        spec.task.networks.extend(spec.networks)  # Docker's API before 1.25 has them there.
     spec.ClearField("networks")
     for attachment in spec.task.networks:
         if network := cluster.networks.get(attachment.target):

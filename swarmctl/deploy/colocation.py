@@ -12,7 +12,7 @@ from swarmctl.deploy.ties import Tie
 
 
 def colocate(stack: Stack, cluster: ClusterState, ties: Sequence[Tie]) -> None:
-    """Honour as many ties as possible. The services must have been placed with their data."""
+    """Pin tied services to a common node where possible. Call this after placing their data."""
     possible = {name: _possible_nodes(item, cluster) for name, item in stack.services.items()}
     groups = {name: frozenset({name}) for name in stack.services}
     reasons: dict[str, str] = {}

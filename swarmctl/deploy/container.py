@@ -30,7 +30,7 @@ def container_spec(project: Project, key: str, report: Report) -> ContainerSpec:
     entrypoint = service.get("entrypoint")
     arguments = service.get("command")
     if entrypoint == []:
-        entrypoint = [""]  # In a spec, an empty list selects the image's.
+        entrypoint = [""]  # An empty list would select the image's entrypoint.
     dns = DNSConfig(
         nameservers=service.get("dns"),
         search=service.get("dns_search"),

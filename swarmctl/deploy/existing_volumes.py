@@ -16,7 +16,7 @@ def keep_volume_settings(stack: Stack, cluster: ClusterState) -> None:
         deployed = cluster.services.get(service.name)
         earlier = {mount.source: mount for mount in mounts_of(deployed.spec)} if deployed else {}
         for mount in mounts_of(service.spec):
-            is_own = STACK_LABEL in mount.volume_options.labels  # An external one has no settings.
+            is_own = STACK_LABEL in mount.volume_options.labels  # External volumes have none.
             if mount.type == specs_pb2.MOUNT_TYPE_VOLUME and is_own:
                 _check_mount(stack, cluster, service, mount, earlier.get(mount.source))
 

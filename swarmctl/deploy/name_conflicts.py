@@ -1,4 +1,4 @@
-"""Finds the names that lead from one project to another's service on a shared network."""
+"""Finds the names that resolve to another project's service on a shared network."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from swarmctl.deploy.specs import stack_of
 
 
 def check_names(stack: Stack, cluster: ClusterState) -> None:
-    """Warn if this project's services can take another project's for their own, or the reverse."""
+    """Warn if a service name in one project can resolve to a service of another project."""
     networks = dict(stack.networks)
     for name, network in cluster.networks.items():
         networks[name] = networks[network.id] = network.spec
@@ -44,7 +44,7 @@ def check_names(stack: Stack, cluster: ClusterState) -> None:
 def _lookups(
     members: list[str], names: Mapping[str, Mapping[str, set[str]]]
 ) -> Iterator[tuple[str, str, str]]:
-    """Yield each service of a project, a name that it may use, and the service that it means."""
+    """Yield each service of a project, a name that it may look up, and the intended service."""
     for client, server in permutations(members, 2):
         for network in names[client]:
             for alias in names[server].get(network, ()):

@@ -96,7 +96,7 @@ def release_empty_slots(cluster: ClusterState, service: StackService) -> None:
 def pin_for_good(
     stack: Stack, cluster: ClusterState, service: StackService, node_id: str, reason: str
 ) -> None:
-    """Keep a service that has been placed on one of the nodes that it may run on."""
+    """Pin a service permanently to one of its allowed nodes."""
     remove_first_pin(service.spec, service.first_node)
     service.first_node = ""
     if not _names_node(service.spec):
@@ -172,7 +172,7 @@ def _choose_nodes(
     choice = _Choice(data_nodes, f"it uses the volume {listed(volumes)}")
     if _earlier_pin(cluster, service):
         return choice
-    if not local_data(service.spec):  # It only reads, so it has no home.
+    if not local_data(service.spec):  # A service that only reads volumes has no home.
         has_copies = all(len(cluster.holders(volume)) > 1 for volume in volumes)
         return None if has_copies and service.name in cluster.services else choice
     if cluster.homes.get(service.name) == data_nodes:

@@ -144,7 +144,7 @@ def _step(service: StackService, cluster: ClusterState) -> Step:
 
 
 def _follow_dependencies(step: Step, earlier: dict[str, Step]) -> None:
-    """Run a job again after a dependency, and likewise restart a service with ``restart: true``."""
+    """If a dependency gets new tasks, rerun a job, or restart a service with ``restart: true``."""
     spec = step.service.spec
     for name, entry in step.service.dependencies.items():
         if not earlier[name].starts_tasks:

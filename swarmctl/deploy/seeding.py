@@ -68,7 +68,7 @@ def _shared_volumes(stack: Stack, cluster: ClusterState) -> Iterator[list[Seed]]
 
 
 def _keeps_out(first: Seed, second: Seed) -> bool:
-    """Return whether a service that starts first can keep the files of another out of a volume."""
+    """Return whether ``first`` can prevent a volume from being filled from ``second``'s image."""
     if first.service is second.service or second.mount.volume_options.no_copy:
         return False
     return first.mount.volume_options.no_copy or _origin(first) != _origin(second)

@@ -26,7 +26,7 @@ class Tie(NamedTuple):
     Attributes:
         services: the services.
         reason: a clause for the plan that says why.
-        nodes: the IDs of the nodes that will do. Any will if it is empty.
+        nodes: the IDs of the suitable nodes. If empty, any node is suitable.
     """
 
     services: tuple[StackService, ...]
@@ -42,7 +42,7 @@ def find_ties(project: Project, stack: Stack, cluster: ClusterState) -> list[Tie
 
 
 def report_engine_clients(project: Project, stack: Stack, cluster: ClusterState) -> None:
-    """Say which services see only some containers. They must not have been pinned yet."""
+    """Report the services that see only their node's containers. Call this before pinning."""
     has_labels = any(service.get("labels") for service in project.services.values())
     for service in stack.services.values():
         socket = _engine_socket(service.spec)
@@ -88,7 +88,7 @@ def _shared_paths(first: ServiceSpec, second: ServiceSpec) -> set[str]:
 
 
 def _discovered(project: Project, stack: Stack, cluster: ClusterState) -> Iterator[Tie]:
-    """Tie each service that is meant to be found through Docker's socket to those that look."""
+    """Tie each service that is discovered through Docker's socket to the socket's clients."""
     clients = [service for service in stack.services.values() if _engine_socket(service.spec)]
     for service in stack.services.values():
         if is_global(service.spec):

@@ -21,7 +21,7 @@ from swarmctl.diagnose.collect import QUICK_TIMEOUT
 from swarmctl.diagnose.nodes import Nodes
 
 PAUSES: Final = (1.0, 2.0, 3.0, 4.0)
-"""Seconds before each further look. The end of a task takes a moment to reach all nodes."""
+"""Seconds before each repeated check. The end of a task takes a moment to reach all nodes."""
 
 MAX_COMPARED: Final = 100_000
 """Largest product of nodes and endpoints for which every node lists the tasks of the others.
@@ -33,7 +33,7 @@ Above it, only this node does.
 def check_backends(
     client: Client, nodes: Nodes, facts: ClusterFacts, sleep: Callable[[float], None] = time.sleep
 ) -> Iterator[Check]:
-    """Report the backends and DNS names that are not running tasks in several looks in a row."""
+    """Report the backends and DNS names that have no running task in several checks in a row."""
     if nodes.limit:
         return
     tables = _ask(nodes, facts)

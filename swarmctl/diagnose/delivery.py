@@ -69,7 +69,7 @@ def _judge_group(source: Located, delivery: DeliveryFacts, *, is_bridged: bool) 
     if not delivery.routed:
         interface = source.endpoint.interface
         add_route = f"{recreate}, which adds the route"
-        if is_bridged:  # it refuses that option
+        if is_bridged:  # A bridged network refuses the option.
             prefix = "224.0.0.0/4" if kind == "multicast" else "255.255.255.255"
             add_route = f"run 'ip route add {prefix} dev {interface}' in the container"
         yield warning(

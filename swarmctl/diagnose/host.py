@@ -182,7 +182,7 @@ def _check_ports() -> Check:
         if port == VXLAN_PORT:
             continue  # Our own networks keep using it while the daemon is stopped.
         if protocol == "UDP" and _keeper_runs():
-            continue  # It takes stop orders on the gossip port.
+            continue  # The keeper holds the gossip port for stop orders.
         kind = socket.SOCK_STREAM if protocol == "TCP" else socket.SOCK_DGRAM
         if _is_taken(kind, port):
             taken.append(f"{protocol} {port}")

@@ -44,7 +44,7 @@ def judge_engine(node: str, problem: Problem) -> Check:
 def judge_stalls(node: str, stalls: Iterable[Stall]) -> Iterator[Check]:
     """Yield a failed check for each stalled part of a node's manager."""
     for stall in stalls:
-        if stall.part != Part.DATAPLANE:  # that is reported as the reason why it gets no tasks
+        if stall.part != Part.DATAPLANE:  # The node's status already reports the data plane.
             problem = explain(stall.part)
             text = f"{node} has been stalled for at least {stall.seconds:.0f} s: {problem.text}"
             yield replace(

@@ -284,7 +284,7 @@ async def remove(call: Call) -> Response:
     network = known.find(call.name)
     if network is None and known.outage is not None:
         local = await _engine_network(call, call.name)
-        if local is None or local["Driver"] == ENGINE_DRIVER:  # it may be one of the swarm's
+        if local is None or local["Driver"] == ENGINE_DRIVER:  # It may be a swarm network.
             known = await known_networks(call, [call.name], is_required=True)
             network = known.find(call.name)
     if network is None:

@@ -123,7 +123,8 @@ def services_json(
         if entry := result.get(service.spec.annotations.name):
             vips = [vip for vip in service.endpoint.virtual_ips if vip.network_id == network_id]
             entry["VIP"] = vips[0].addr.partition("/")[0] if vips else ""
-            if all(config.target != network_id for config in service.spec.task.networks):  # ingress
+            # Only the ingress network is missing from a service's spec.
+            if all(config.target != network_id for config in service.spec.task.networks):
                 entry["Ports"] = [
                     f"Target: {port.target_port}, Publish: {port.published_port}"
                     for port in service.endpoint.ports

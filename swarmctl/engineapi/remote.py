@@ -179,7 +179,7 @@ class _Server(TlsListener):
         except (CertificateError, ValueError) as error:
             self._reject(CloseReason.SUBJECT, address, error)
             return
-        if identity.node_id not in self._names:  # it may be new
+        if identity.node_id not in self._names:  # The certificate may be new.
             with contextlib.suppress(RefusedError):
                 self.update(await self._cluster())
         name = self._names.get(identity.node_id)

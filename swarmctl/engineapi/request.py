@@ -63,7 +63,7 @@ class Call:
 
     @property
     def needs_daemon(self) -> bool:
-        """Whether the engine's part alone is no answer: there is none, or ``swarm`` is asking."""
+        """Whether only the daemon can answer: the host has no engine, or ``swarm`` is asking."""
         return self.engine.find() is None or self.exchange.head.header("User-Agent") == USER_AGENT
 
     def flag(self, name: str) -> bool:

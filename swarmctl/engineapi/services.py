@@ -107,8 +107,9 @@ async def create(call: Call) -> Response:
 async def update(call: Call) -> Response:
     service = await call.daemon.find("service", call.name)
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
-    current = to_json(service.spec.task).get("ContainerSpec", {}).get("Image", "")  # or a program
-    if spec.task.container.image == f"{current}:latest":  # the docker command adds it
+    # For a service that runs a host command, the API shows its program as the image.
+    current = to_json(service.spec.task).get("ContainerSpec", {}).get("Image", "")
+    if spec.task.container.image == f"{current}:latest":  # The docker command adds this tag.
         spec.task.container.image = current
     await constrain_for_older_managers(call, spec)
     if not restore_unchanged(spec, service.spec):  # gRPC clients may have stored names of networks

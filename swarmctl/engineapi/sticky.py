@@ -63,7 +63,7 @@ async def _has_data_at_home(
         return False
     if current is not None:
         return is_on(current.annotations.labels, STICKY_LABEL)
-    homes = (await call.daemon.cluster()).slot_homes  # they outlive 'stack rm'
+    homes = (await call.daemon.cluster()).slot_homes  # Homes outlive 'stack rm'.
     return any(home.service == spec.annotations.name for home in homes)
 
 

@@ -81,7 +81,7 @@ async def info(call: Call) -> Response:
 
 
 async def _node(call: Call) -> local_pb2.InfoResponse:
-    """Describe this node. If the daemon is down, that is its error."""
+    """Describe this node. If the daemon is down, the description has that as its error."""
     try:
         return await call.daemon.info()
     except RefusedError as error:

@@ -88,7 +88,7 @@ def _is_selected(volume: Json, filters: dict[str, list[str]]) -> bool:
     return bool(
         _GENERATED_NAME.fullmatch(volume["Name"])
         and volume["Driver"] == "local"
-        and not volume.get("Options")  # its data is elsewhere
+        and not volume.get("Options")  # With options, its data is stored elsewhere.
         and has_labels(labels, filters.get("label", ()))
         and not (excluded and has_labels(labels, excluded))
     )

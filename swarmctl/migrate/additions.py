@@ -70,7 +70,7 @@ def read(docker: Docker, containers: Iterable[Container]) -> tuple[Additions, ..
     root = Dockerd(docker).root if members else Path()
     found: list[Additions] = []
     for container in members:
-        with contextlib.suppress(SwarmError), _netlink(root, container) as netlink:  # it may end
+        with contextlib.suppress(SwarmError), _netlink(root, container) as netlink:  # It may exit.
             for name in sorted(gateways.keys() & container.networks.keys()):
                 found += _read(netlink, container, container.networks[name].split(), gateways[name])
     return tuple(found)

@@ -49,7 +49,7 @@ def make_plan(docker: Docker, *, drain: bool, networks: NetworkChoice) -> Plan:
         except HostError as error:
             plan.obstacles = (str(error),)
     if not before.tasks:
-        plan.obstacles = ()  # Docker leaves the swarm instead, and containers are connected again
+        plan.obstacles = ()  # Without tasks, Docker can simply leave the swarm.
     kept = [container for container in containers if plan.adopts or not container.task_id]
     with contextlib.suppress(HostError):  # dockerd is not visible
         plan.additions = additions.read(docker, kept)

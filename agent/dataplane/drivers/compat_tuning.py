@@ -14,7 +14,7 @@ from swarm.linux.netns import in_netns
 
 
 def undo(interface: ContainerInterface) -> None:
-    """Restore a container's defaults. The ARP settings mark an interface that still needs this."""
+    """Restore an interface's default sysctls, if it still has the ARP settings of 0.6."""
     name = interface.name
     # The container may have ended. Otherwise the next start of the daemon tries again.
     with contextlib.suppress(SwarmError), in_netns(interface.netns), IpSysctls() as sysctls:

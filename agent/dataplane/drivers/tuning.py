@@ -23,7 +23,7 @@ ARP_ATTEMPTS: Final = 50
 """Number of ARP requests after which an address is considered unreachable."""
 
 ARP_SYSCTLS: Final = {"retrans_time_ms": ARP_INTERVAL, "mcast_solicit": ARP_ATTEMPTS}
-"""Both values, by their names in ``net/ipv4/neigh/INTERFACE``."""
+"""The ARP interval and attempts, by their names in ``net/ipv4/neigh/INTERFACE``."""
 
 
 def enable_ipv6(wanted: ContainerInterface, link: Link) -> bool:

@@ -20,7 +20,7 @@ from swarm.util.ip import IPNetwork
 
 
 def observe(wanted: ContainerInterface, port: Link, router: RouteSocket) -> ContainerInterface:
-    """Return an interface with the MAC that its address has now, and without its pending routes."""
+    """Return the observed interface: its current MAC, and the routes that need no update."""
     with _inside(wanted.netns) as netlink:
         if netlink and (holder := _holder(wanted, port, netlink)):
             pending = _pending_routes(wanted, holder, netlink, router)
@@ -97,5 +97,5 @@ def _pending_routes(
 
 
 def _has_gateway(router: RouteSocket, subnet: IPNetwork) -> bool:
-    """Return whether a router has an address in a subnet. Plans add it after containers' routes."""
+    """Return whether a router has an address in a subnet, which it gets after the routes."""
     return any(address.ip in subnet for _, address in router.addresses())

@@ -79,7 +79,7 @@ class Encryption:
         self._runner = runner
         self._keyring: IpsecKeyring | None = None
         self._supported = False
-        self._has_foreign_tunnels: bool | None = None  # read when needed
+        self._has_foreign_tunnels: bool | None = None  # None until it is first needed.
         self._underlay: tuple[int, str] | None = None
         self._state: dict[Key, KernelObject] = {}
         self._changing = threading.Lock()
@@ -349,7 +349,7 @@ class Encryption:
         """Handle announcements and timers. Yield each outgoing one after updating the kernel."""
         ring = self._keyring or IpsecKeyring()
         for announcement in received:
-            link = self._links.get(announcement.source)  # an unknown node repeats its announcement
+            link = self._links.get(announcement.source)  # An unknown node will announce again.
             if link is None or announcement.destination != self._settings.vtep:
                 continue
             with self._applying(announcement.source) as existing:

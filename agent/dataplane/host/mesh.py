@@ -76,7 +76,7 @@ class MeshConnection:
             return result
         router = self._networks[self.network_id].router
         if (MeshLink, names.MESH_PEER) not in observe(router + MESH, {}):
-            self._runner.apply(MESH, {}, observe(MESH, {}))  # it may lead to an earlier router
+            self._runner.apply(MESH, {}, observe(MESH, {}))  # Remove a stale link.
         for scope, wanted in self._ends.items():
             result += self._runner.repair(scope, wanted, observe(scope, wanted), create_first=True)
         self.problem = result.problem("cannot configure the link of the routing mesh: {}")

@@ -1,4 +1,4 @@
-"""The host's own routes, which our addresses avoid, and our reservations, which Docker avoids."""
+"""Tracks the host's routes, and reserves the overlay networks' subnets against Docker."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ class Senders:
         # The previous agent's senders. They stay until gossip knows all members again.
         self._inherited: frozenset[IPAddress] | None = None
         self._state: dict[Key, KernelObject] = {}
-        self._vnis: dict[str, frozenset[int]] = {}  # by router, as long as it may have devices
+        self._vnis: dict[str, frozenset[int]] = {}  # By router, while it may have devices.
         self._foreign: frozenset[tunnel_rules.ForeignTunnel] = frozenset()
 
     def set_members(self, addresses: Iterable[IPAddress], *, complete: bool) -> None:
@@ -88,7 +88,7 @@ class Senders:
         try:
             self._runner.apply(TUNNEL, missing, {})
             self._state |= missing
-        except SwarmError:  # somebody has removed the table
+        except SwarmError:  # Another program has removed the table.
             self._restore(_addresses(self._state | missing))
 
     def protect(self, network: OverlayNetwork) -> None:
@@ -140,7 +140,7 @@ class Senders:
         if old != table:
             try:
                 self._runner.execute(TUNNEL, [Put(replace(table, previous=old.definition))])
-            except SwarmError:  # somebody has removed it
+            except SwarmError:  # Another program has removed the table.
                 return False
             self._state[table.key] = table
         return True
@@ -163,7 +163,7 @@ class Senders:
         outdated = (before.keys() & observed.keys()) - self._state.keys()  # nodes that have left
         result = self._runner.repair(TUNNEL, self._state, observed)
         if result.failures:
-            del self._state[table.key]  # no network may rely on it
+            del self._state[table.key]  # This keeps networks from relying on the table.
         return result + CheckResult(drift=-len(outdated))
 
     def remove(self) -> CheckResult:

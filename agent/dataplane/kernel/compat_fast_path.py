@@ -73,7 +73,7 @@ class Unsealed(NamedTuple):
 
     def veto(self, router: str, *, sealed: bool) -> Problem | None:
         """Return the reason why a router must not get programs now, or None."""
-        if not sealed:  # it would get them in any release
+        if not sealed:  # Unsealed routers need no deferral.
             self.without_programs.discard(router)
         return _SEALING if router in self.without_programs else None
 
@@ -118,7 +118,7 @@ def deferred(settings: DataplaneSettings, existing: Iterable[Router]) -> dict[st
         for router in routers
         if router.is_ingress and (router.has_connections or disturbs_host)
     }
-    with contextlib.suppress(OSError):  # the next agent then uses the ordinary path
+    with contextlib.suppress(OSError):  # If this fails, the next agent defers the fast path.
         marker.parent.mkdir(parents=True, exist_ok=True)
         marker.write_bytes(b"" if reasons else _COMPLETE)
     return reasons
@@ -135,7 +135,7 @@ def unsealed(
             found.without_programs.add(router.name)
         elif router.is_in_use and not router.is_sealed and not underlay.has_tcx():
             found.with_programs.add(router.name)
-    with contextlib.suppress(OSError):  # the next agent then defers more than it must
+    with contextlib.suppress(OSError):  # If this fails, the next agent defers too much.
         if is_loaded:
             marker.unlink(missing_ok=True)
         else:

@@ -15,7 +15,7 @@ from swarm.reports.problems import Problem
 WINDOW: Final = 300.0
 """Seconds for which drops are reported."""
 TOLERATED: Final = 30
-"""Drops of one cause in that time. ``deploy/monitoring/alerts.yml`` has the same rate."""
+"""Tolerated drops per cause and ``WINDOW``. ``deploy/monitoring/alerts.yml`` has the same rate."""
 
 _KEYS: Final = "check that the daemons of all nodes run and reach a manager"
 _REMEDIES: Final = {
@@ -40,7 +40,7 @@ def read() -> dict[str, int]:
 
 
 class RecentErrors:
-    """Remembers earlier values of the counters, which start at boot, to tell recent drops."""
+    """Keeps earlier values of the cumulative counters, to compute the recent drops."""
 
     def __init__(self) -> None:
         self._samples = deque[tuple[float, Mapping[str, int]]]()

@@ -197,7 +197,7 @@ class Kernel:
                     on_transaction=lambda: self.on_transaction(scope),
                 )
         except SwarmError:
-            self.monitor.suspect(scope.partition("/")[0])  # some operations may have worked
+            self.monitor.suspect(scope.partition("/")[0])  # It may be partly changed.
             raise
         self.monitor.follow(scope, operations)
         ports = []
@@ -469,7 +469,7 @@ class Kernel:
             for scope, notes in by_scope.items()
             if scope != HOST_SCOPE and (notes.filters or UPLINK in notes.subjects)
         }
-        if host.filters:  # perhaps on the host's end of an uplink
+        if host.filters:  # The host's end of an uplink may have a filter.
             damaged.update(self.routers())
         if host.filters or Topic.CONFIGURATION in host.subjects:
             self.check_fast_path()
@@ -512,7 +512,7 @@ class Kernel:
         before = self._on_ethernet
         if underlay is not None:
             self._on_ethernet = is_ethernet(underlay)
-            if self._on_ethernet:  # the upgrade had no reason to seal these routers
+            if self._on_ethernet:  # On Ethernet, these routers need no sealing.
                 self._unsealed.with_programs.clear()
         return self._on_ethernet != before
 

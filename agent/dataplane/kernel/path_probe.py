@@ -261,7 +261,7 @@ class PathProber:
         self._device = device
         self._answers: dict[bytes, asyncio.Future[None]] = {}
         self.heard: dict[IPAddress, float] = {}
-        self._sound: dict[IPAddress, float] = {}  # the timeout of each path without a fault
+        self._sound: dict[IPAddress, float] = {}  # The timeout of each healthy path.
         self._closed = False
         loop = asyncio.get_running_loop()
         loop.add_reader(device.echo, self._answer)
@@ -432,7 +432,7 @@ class PathProber:
             except ConnectionAbortedError:
                 return False
             except OSError:
-                await asyncio.sleep(seconds)  # too large or unreachable: as if it were lost
+                await asyncio.sleep(seconds)  # Treat an unsendable probe as lost.
             else:
                 return True
             finally:

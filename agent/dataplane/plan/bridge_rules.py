@@ -174,6 +174,6 @@ def virtual_address(ip: IPAddress) -> SetElement:
 def known_address(ip: IPAddress) -> SetElement:
     """Return the set element for an address that the responder answers for."""
     value = str(ip)
-    if ip.version == 6:  # as nft lists an integer
+    if ip.version == 6:  # nft lists this key as an integer.
         value = hex(int(ip)) if int(ip) >> 64 else str(int(ip))
     return SetElement(family="bridge", table=names.TABLE, set=f"known{ip.version}", value=value)

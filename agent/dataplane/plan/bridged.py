@@ -134,7 +134,7 @@ class BridgedFabric(Fabric):
             yield bridge_rules.local_address(endpoint.mac, address.ip)
 
     def container_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPNetwork, None]]:
-        """Yield routes that put all subnets on the link. The kernel adds the own subnets'."""
+        """Yield on-link routes to the subnets in which the endpoint has no address."""
         versions = {address.version for address in endpoint.addresses}
         own = {address.network for address in endpoint.addresses}
         for subnet in self._network.subnets:

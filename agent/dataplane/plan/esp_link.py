@@ -168,7 +168,7 @@ class Link:
             return Reaction()
         if self._migration is _Migration.PROBING:
             if message.can_wait:
-                return Reaction()  # the peer's probe has tested only the other direction
+                return Reaction()  # The peer's probe has tested only its own direction.
             self.path_answered()  # the peer may no longer accept Docker's format
         if message.from_initiator:
             reply, association = self._receive_request(message, key, ring, now, existing)

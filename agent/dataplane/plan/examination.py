@@ -188,6 +188,6 @@ def key_facts(peer: IPAddress, wanted: ScopeState, observed: ScopeState) -> Iter
         material = item.key_material
         expected = wanted.get(key)
         if material is None and isinstance(expected, objects.SecurityAssociation):
-            material = expected.key_material  # the kernel hides it
+            material = expected.key_material  # The kernel hides the actual key.
         digest = hashlib.sha256(material or b"").hexdigest()
         yield KeyFacts(spi=item.spi, outbound=item.outbound, fingerprint=digest[:_FINGERPRINT])

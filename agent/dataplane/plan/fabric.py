@@ -1,4 +1,4 @@
-"""The interface behind which routed and bridged networks differ.
+"""The interface that hides the differences between routed and bridged networks.
 
 Every network has a router with VXLAN devices, ports, and a host route to each known endpoint
 (:mod:`~agent.dataplane.plan.wanted`). Its *fabric* adds the objects that carry frames from one
@@ -41,8 +41,6 @@ class Fabric(ABC):
     port_sysctls: ClassVar[Mapping[str, str]] = {}
     scope: Scope
 
-    # --- bookkeeping -------------------------------------------------------------------------
-
     @abstractmethod
     def check_capacity(self) -> None:
         """Raise ExhaustedError if there is no room for another local endpoint."""
@@ -60,8 +58,6 @@ class Fabric(ABC):
     @abstractmethod
     def needs(self, subject: object) -> bool:
         """Return whether the fabric's own objects use an IP address, MAC or interface name."""
-
-    # --- kernel objects ----------------------------------------------------------------------
 
     @abstractmethod
     def router_objects(self) -> Iterable[KernelObject]:
@@ -87,7 +83,10 @@ class Fabric(ABC):
 
     @abstractmethod
     def node_objects(self, endpoints: Iterable[RemoteEndpoint]) -> Iterable[KernelObject]:
-        """Return the objects for other nodes, given one of each kind of their endpoints."""
+        """Return the objects for the tunnels to other nodes.
+
+        ``endpoints`` has one endpoint for each node and combination of tunnel settings.
+        """
 
     def service_objects(
         self,

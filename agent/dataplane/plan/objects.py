@@ -99,7 +99,7 @@ class VxlanDevice(KernelObject):
     mac: str
     mtu: int
     source_ports: tuple[int, int]
-    checksum: bool = field(default=True, compare=False)  # changes only with `local` or `mac`
+    checksum: bool = field(default=True, compare=False)  # Follows `local` and `mac`.
     learns: bool = False
     order: ClassVar[int] = 2
 
@@ -541,7 +541,7 @@ class SecurityAssociation(KernelObject):
     def matches(self, observed: KernelObject) -> bool:
         return self == observed or (
             isinstance(observed, SecurityAssociation)
-            and observed.key_material is None  # assumed to be right
+            and observed.key_material is None  # A key that the kernel hides counts as right.
             and (self.source, self.udp_port) == (observed.source, observed.udp_port)
         )
 

@@ -28,7 +28,7 @@ class RoutedFabric(Fabric):
     has_one_mtu: ClassVar = False
     port_sysctls: ClassVar = {
         "ipv4/conf/{}/proxy_arp": "1",
-        "ipv4/conf/{}/rp_filter": "1",  # against forged source addresses
+        "ipv4/conf/{}/rp_filter": "1",  # Drop forged source addresses.
         "ipv4/neigh/{}/proxy_delay": "0",  # 0.8 s by default
     }
 

@@ -264,7 +264,7 @@ class NetworkDB:
             return
         self._store(event, data, key, current, node)
         if state.nodes.is_alone_on(event.network, event.owner):
-            return  # It could only be relayed to its author.
+            return  # No node but its owner needs the event.
         if self._should_relay(event, local, known=current is not None, bulk=sender is not None):
             self._broadcaster.relay(local, key, data)
 

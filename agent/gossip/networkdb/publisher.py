@@ -53,8 +53,6 @@ class Publisher:
         )
         self._announce_entries = False
 
-    # -- node and network events -----------------------------------------------------------
-
     def announce_node(self, *, joining: bool) -> None:
         """Announce that this node is joining or leaving the cluster, as Docker engines expect."""
         if not joining or self._node_event not in self.broadcasts:
@@ -127,8 +125,6 @@ class Publisher:
             if entries:
                 for key, entry in list(self._state.networks[network].entries.items()):
                     self.publish(network, key, entry.value)
-
-    # -- entries ---------------------------------------------------------------------------
 
     def put(self, table: str, network: str, key: str, value: bytes) -> None:
         """Create or update a table entry. Nothing is sent if the value is unchanged.

@@ -17,7 +17,7 @@ push/pull. Memberlist's formula alone gives only 4 transmissions below 10 nodes.
 
 def retransmit_limit(mult: int, nodes: int) -> int:
     """Return how many times a broadcast is transmitted in a cluster with ``nodes`` members."""
-    minimum = min(MIN_TRANSMITS, 2 * (nodes - 1))  # two for each peer are enough
+    minimum = min(MIN_TRANSMITS, 2 * (nodes - 1))  # Two transmissions per peer are enough.
     return max(minimum, mult * math.ceil(math.log10(nodes + 1)))
 
 

@@ -95,7 +95,7 @@ class IndirectPing:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ack:
     seq_no: int
-    payload: None = None  # Docker has no use for it
+    payload: None = None  # Docker never sets it.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

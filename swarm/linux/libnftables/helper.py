@@ -54,7 +54,7 @@ def _leave_namespace() -> int | None:
     The helper starts in the namespace of the first caller, which it must not keep alive.
     """
     if _libc.unshare(_CLONE_NEWNET) < 0 and ctypes.get_errno() == errno.EPERM:
-        return None  # The owner cannot change namespaces either.
+        return None  # The owner then has no other namespace either.
     return os.open("/proc/self/ns/net", os.O_RDONLY)
 
 
@@ -80,7 +80,7 @@ def _answer(owner: socket.socket, context: library.Context, home: int | None) ->
     _libc.prctl(_PR_SET_NAME, _NAME)
     if home is not None:
         _enter(home)
-    os.dup2(0, context.descriptor)  # Let the caller be the last to close its socket.
+    os.dup2(0, context.descriptor)  # Drop our copy of the caller's socket.
     channel.send(owner, marshal.dumps((succeeded, output)))
     context.close()
     if len(commands) + len(output) > _LARGE and hasattr(_libc, "malloc_trim"):

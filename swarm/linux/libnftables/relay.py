@@ -73,7 +73,7 @@ class Relay:
             reply = datagrams, end = messages.exchange(self._kernel, request)
             if messages.kind(request) != _GETGEN:
                 shown = [view.visible(datagram, self._tables) for datagram in datagrams]
-            elif reply != generation:  # The sequence number differs for each of its attempts.
+            elif reply != generation:  # A new attempt, with a new sequence number, has begun.
                 generation = reply
                 shown = [b"".join(datagram) for datagram in datagrams]
             else:
@@ -84,7 +84,7 @@ class Relay:
                 self._socket.send(datagram)
 
     def _connect(self) -> None:
-        """Give the library the real socket, in place of an answer that repeats the generation."""
+        """Give the library the real netlink socket, once it has filled its cache."""
         os.dup2(self._kernel.fileno(), self._descriptor)
         self.has_connected = True
         self._socket.send(_DONE)  # The library may already be waiting on the Unix socket.

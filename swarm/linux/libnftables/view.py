@@ -44,7 +44,7 @@ Attributes = list[tuple[int, bytes]]
 
 
 def visible(replies: list[bytes], tables: frozenset[tuple[int, bytes]]) -> bytes:
-    """Return a datagram of those replies that belong to ``tables``, given by family and name."""
+    """Return a datagram with only the replies about ``tables``, given by family and name."""
     return b"".join(_parsable(reply) for reply in replies if messages.table_of(reply) in tables)
 
 

@@ -20,7 +20,7 @@ def image_warnings(api: Api, host: str | None) -> list[str]:
 
         with connect(host) as client:
             images = client.images.ListImages(ListImagesRequest()).images
-    except SwarmError:  # this node has been demoted, so its images have been copied
+    except SwarmError:  # This node was demoted, which has copied its images away.
         return []
     staying = {hostname(node) for node in nodes if node["Spec"]["Role"] == "manager"}
     warnings = []

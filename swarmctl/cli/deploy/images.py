@@ -94,7 +94,7 @@ class Images:
         for key, pinned in self._pinned.items():
             is_periodic = pull_policy.period_of(self.project.services[key]) is not None
             if is_periodic and pinned.is_in_registry and not self.dry_run and self._is_due(key):
-                compose.pull(key)  # the next period begins with this node's pull, as in Compose
+                compose.pull(key)  # As in Compose, a local pull starts the next period.
 
     def volumes(self, stack: Stack, compose: Compose) -> dict[str, set[str]]:
         """Return the volumes of the pinned images that must be added, by the service's key."""
@@ -253,7 +253,7 @@ class Images:
         return bool(counts.running or counts.completed)
 
     def _deployed(self, key: str) -> PinnedImage | None:
-        """Return a service's present image, if it stands for the one that the file names."""
+        """Return a service's deployed image, if it was pinned from the name now in the file."""
         service = self.cluster.services.get(self.project.service_name(key))
         image = self.project.image_of(key)
         if service is None or labels_of(service.spec).get(IMAGE_LABEL) != image:

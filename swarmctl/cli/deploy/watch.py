@@ -148,7 +148,7 @@ def _may_recover(report: RolloutReport) -> bool:
 
 
 def _has_recovered(report: RolloutReport, monitor: int) -> bool:
-    """Return whether all slots whose new version has failed have run it for ``monitor`` since."""
+    """Return whether every failed slot has since run the new version for ``monitor``."""
     working = {SlotPhase.RUNNING, SlotPhase.COMPLETED}
     failed = [slot for slot in report.slots if slot.failure and slot.failure.is_current]
     if not report.ready or any(slot.phase not in working for slot in failed):
