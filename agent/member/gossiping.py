@@ -37,6 +37,9 @@ GOSSIP_LEAVE_TIMEOUT: Final = 3.0
 CONFIRM_AFTER: Final = 60.0
 """Seconds of gossip after which entries restored from disk are dropped if still unconfirmed."""
 
+SYNC_POLL: Final = 0.25
+"""Seconds between two looks at the networks whose first bulk sync is not complete."""
+
 SAVED_MEMBERS: Final = 4
 """Number of gossip members whose addresses are saved as seeds for the next start."""
 
@@ -145,6 +148,7 @@ class Gossiping:
                 self._last_members = self._run_dir.load_members()
                 self._update_seeds()
                 group.create_task(self._save_members(gossip))
+                group.create_task(_demote_entries(gossip, networks))
                 group.create_task(self._confirm_entries(gossip, networks))
                 group.create_task(self._follow_members(gossip, dataplane))
                 group.create_task(started())
@@ -270,6 +274,22 @@ class Gossiping:
         if are_gone and living and living[0].name != self._suggested:
             self._suggested = living[0].name
             self._session.suggest(peers[0])
+
+
+async def _demote_entries(gossip: Gossip, networks: LocalNetworks) -> None:
+    """Avoid the backends restored from disk that a network's first bulk sync does not confirm.
+
+    Their tasks have most likely ended. They are dropped only later, in case that peer was behind.
+    """
+    unsynced = {network.id for network in networks.in_use() if network.cache.unconfirmed}
+    for _ in range(round(CONFIRM_AFTER / SYNC_POLL)):
+        if not unsynced:
+            return
+        await asyncio.sleep(SYNC_POLL)
+        for network in gossip.networks():
+            if network.syncs and network.id in unsynced:
+                unsynced.remove(network.id)
+                networks.exchange.demote_unconfirmed(network.id, _others(gossip))
 
 
 def _others(gossip: Gossip) -> dict[str, tuple[str, int]]:

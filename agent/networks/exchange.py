@@ -92,6 +92,15 @@ class EndpointExchange:
         else:
             network.remove_entry(change.table, change.key)
 
+    def demote_unconfirmed(self, network_id: str, owners: Container[str]) -> None:
+        """Make a fallback of each backend of ``owners`` that is only known from disk."""
+        network = self._find(network_id)
+        if network is None:
+            return
+        for table, key in tuple(network.cache.unconfirmed - network.cache.silent.keys()):
+            if table == ENDPOINT_TABLE and network.cache.entries[table, key].owner in owners:
+                network.mark_stale(table, key, restarting=True)
+
     def drop_unconfirmed(
         self, network_id: str | None = None, owners: Container[str] | None = None
     ) -> None:

@@ -28,6 +28,12 @@ def test_the_control_plane_survives_stalls(block):
 
 
 @pytest.mark.long
+def test_a_returning_daemon_soon_avoids_a_task_that_has_ended_elsewhere():
+    course = daemon_faults.task_ends_while_another_daemon_is_away
+    seeds.run(partial(scenario.simulate, course=course), range(3))
+
+
+@pytest.mark.long
 def test_a_leader_lasts_on_slow_disks():
     seeds.run(partial(scenario.simulate, course=disks.slow_disks), range(16, 22))
 

@@ -39,6 +39,18 @@ def task_ends_while_daemon_is_away(world):
     host.kernel.calls.heal()
 
 
+def task_ends_while_another_daemon_is_away(world):
+    """That daemon returns with the task among its saved entries."""
+    host, other = world.rng.sample(_excused_workers(world), 2)
+    world.rng.choice((host.agent.kill, host.agent.shut_down))()
+    world.run(1)
+    task = _exit_task(world, other)
+    world.run(world.rng.uniform(2, 20))
+    _end_faults(world, [host])
+    is_avoided = partial(world.rules.is_avoided, task, host)
+    world.require_within(rules.CATCHING_UP, is_avoided, rules.UNREACHABLE)
+
+
 def task_is_replaced_while_daemon_is_away(world):
     host = _busy_worker(world)
     task = next(task for task in host.agent.serving() if task.slot)
@@ -103,6 +115,7 @@ def task_exits_while_kernel_hangs(world):
 COURSES = {
     troubled_daemons: 28,
     task_ends_while_daemon_is_away: 3,
+    task_ends_while_another_daemon_is_away: 0,  # troubled_daemons includes it, with a wider bound
     task_is_replaced_while_daemon_is_away: 3,
     task_exits_while_kernel_hangs: 2,
     all_workers_lose_their_daemons: 2,

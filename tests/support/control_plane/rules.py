@@ -31,6 +31,8 @@ STOP = 35
 """From SIGTERM until the daemon has exited, whatever hangs."""
 WITHDRAWAL = 1
 """From the start of gossip until a daemon has withdrawn the outdated entries of its last run."""
+CATCHING_UP = 3
+"""From the start of a daemon until it avoids the other nodes' tasks that have ended meanwhile."""
 DETECTION = 30
 """From the exit of a daemon until gossip has told all nodes."""
 QUIET = 7
@@ -167,6 +169,11 @@ class Rules:
         ]
         others = (host for host in self._users() if host.name != node_id)
         return all(_reaches(host, task) for host in others for task in counted)
+
+    def is_avoided(self, task, host):
+        """Return whether a host does not balance to a task's address, or a new task has it."""
+        address = _address_of(task)
+        return address not in _router(host).backends() or self._by_address[address].id != task.id
 
     def endpoints_settled(self):
         return not self.wrong_endpoints()

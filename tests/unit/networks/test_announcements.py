@@ -303,6 +303,25 @@ async def test_an_absent_nodes_backend_remains_a_fallback_across_a_restart(world
         assert not networks.local.by_id[network().id].endpoints.rows["k"].is_fallback
 
 
+@pytest.mark.parametrize(
+    ("is_repeated", "owners", "is_fallback"),
+    [(False, {"other"}, True), (True, {"other"}, False), (False, {"third"}, False)],
+)
+async def test_a_saved_backend_that_its_live_node_does_not_repeat_is_a_fallback(
+    world, is_repeated, owners, is_fallback
+):
+    backend = remote_task("web.1.t1")
+    async with world.start() as networks:
+        await networks.attach(request())
+        networks.local.entry_changed(backend)
+        await asyncio.sleep(0)
+    async with world.restarted().start() as networks:
+        if is_repeated:
+            networks.local.entry_changed(backend)
+        networks.local.exchange.demote_unconfirmed(network().id, owners)
+        assert networks.local.by_id[network().id].endpoints.rows["k"].is_fallback is is_fallback
+
+
 async def test_a_task_without_a_process_is_no_backend_while_the_kernel_is_adopted(restarted):
     restarted.empty_namespaces = {NETNS}
     reconcile = restarted.dataplane.reconcile
