@@ -72,11 +72,17 @@ def netns(new_netns: NewNetns) -> str:
 
 
 @pytest.fixture
-def nodes(tmp_path: Path, fast_path: bool) -> Iterator[Nodes]:
+def repairs() -> bool:
+    """Whether the data planes of ``nodes`` check and repair the kernel in the background."""
+    return True
+
+
+@pytest.fixture
+def nodes(tmp_path: Path, fast_path: bool, repairs: bool) -> Iterator[Nodes]:
     """Two nodes with data plane and balancer, and one network with 10.0.1.0/24 and fd00:1::/64."""
     directory = tmp_path / "w"
     directory.mkdir()
-    world = Overlay(directory, fast_path=fast_path, watching=True)
+    world = Overlay(directory, fast_path=fast_path, watching=repairs)
     try:
         yield Nodes(world, network_of(1, "10.0.1.0/24", "fd00:1::/64"))
     finally:

@@ -53,7 +53,9 @@ def node(nodes):
     return Bystander(nodes)
 
 
+@pytest.mark.parametrize("repairs", [False])
 def test_a_replacement_costs_the_same_among_many_tasks_ports_and_connections(node):
+    """Without repairs, whose checks compile rules at times that the test does not control."""
     node.replace(20, 24)  # The first one adds the chain for a service with one task less.
     small = node.replace(21, 25)
 
