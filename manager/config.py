@@ -13,13 +13,12 @@ from typing import Any, Final
 from swarm.contract import MANAGER_CONFIG
 from swarm.errors import HostError, InvalidArgumentError
 from swarm.net.sockets import split_target
+from swarm.util.durations import HOUR, SECOND
 from swarm.util.ip import IPNetwork
 
 MAX_FILE: Final = 64 * 1024
 MAX_POOLS: Final = 64
 MAX_JOIN_ADDRS: Final = 64
-SECOND: Final = 1_000_000_000
-HOUR: Final = 3600 * SECOND
 
 _RANGES: Final = {
     "subnet_size": (1, 29),  # a /29 has room for five containers

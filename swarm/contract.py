@@ -234,6 +234,23 @@ Docker's overlay driver does the same, so containers on Docker nodes have cached
 PREDEFINED_LABEL: Final = "com.docker.swarm.predefined"
 """Label of networks that every engine has by default."""
 
+TASK_LABEL: Final = "com.docker.swarm.task.id"
+"""Label of the containers that belong to service tasks."""
+
+PROJECT_LABEL: Final = "com.docker.compose.project"
+"""Label that names the Compose project to which an object belongs."""
+
+SHORT_ID: Final = 12
+"""Length of a short container ID, which is also a DNS name of the container."""
+
+MESH_DEVICE: Final = "ovmesh0"
+"""The host's end of the link to the ingress network's router."""
+
+NOT_IN_SWARM: Final = "This node is not part of a swarm"
+
+MAX_MTU: Final = 65535
+MAX_VNI: Final = (1 << 24) - 1
+
 VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"
 """Driver option with a network's VNIs: decimal, separated by commas, one per IPv4 subnet."""
 

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from typing import Final
 
 from swarm.settings.labels import SETTINGS, Label
-from swarm.settings.policy import ALLOW, MODE, OUTBOUND
+from swarm.settings.policy import ALLOW, MODE, OUTBOUND, RULE_LIKE
 
 _FAMILY: Final = "overswarm"
 _MAX_KEY: Final = 100  # maximum number of characters compared per key
@@ -18,7 +18,6 @@ _RESTRICTIONS: Final = {
     **dict.fromkeys(("allow", "deny", "block", "inbound", "ingress", "rules"), ALLOW),
     **dict.fromkeys(("policy", "enforce"), MODE),
 }
-_RULE_LIKE: Final = re.compile(r"^(?:none|audit|enforce)$|\s(?:from|to)\s", re.IGNORECASE)
 _SIMILARITY: Final = 0.8
 
 
@@ -28,7 +27,7 @@ def meant_setting(key: str, value: str) -> Label | None:
         return None
     name, _, inline = key[:_MAX_KEY].partition(":")
     words = re.findall("[a-z0-9]+", re.sub("over[-_. ]swarm", _FAMILY, name.lower()))
-    is_rule = bool(_RULE_LIKE.search((value or inline).strip()))
+    is_rule = bool(RULE_LIKE.search((value or inline).strip()))
     for position, word in enumerate(words[:-1][:_MAX_PREFIX]):
         rest = words[position + 1 :]
         is_short = word == "swarm" and position == 0  # other tools use this prefix too

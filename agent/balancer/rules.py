@@ -23,16 +23,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from agent.dataplane.names import (
-    DEVICE_GROUP,
-    MESH_DEVICE,
-    MESH_PEER,
-    MESH_TABLE,
-    SERVICES_TABLE,
-    TUNNEL_ZONE,
-)
+from agent.dataplane.names import DEVICE_GROUP, MESH_PEER, MESH_TABLE, SERVICES_TABLE, TUNNEL_ZONE
 from agent.dataplane.plan.matches import IP
 from agent.nft.table import Chain, Table, with_rules
+from swarm.contract import MESH_DEVICE
 from swarm.reports.mesh import MESH_ADDRESSES
 
 CLEAR_MARK: Final = "meta mark set 0"

@@ -14,12 +14,11 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from pathlib import Path
 from typing import Final, Literal
 
-from swarm.contract import MAX_SUBNETS
+from swarm.contract import MAX_SUBNETS, MAX_VNI
 from swarm.errors import InvalidArgumentError
 from swarm.settings.network_options import NetworkOptions
 from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
-MAX_VNI: Final = (1 << 24) - 1
 MIN_MTU: Final = 576
 MIN_MTU_IPV6: Final = 1280
 MAX_MTU: Final = 65535

@@ -31,6 +31,7 @@ from agent.dataplane.worker import Worker
 from agent.places import HOST, ContainerNetns, Place
 from agent.processes import readable
 from agent.watched import next_poll
+from swarm.contract import MESH_DEVICE
 from swarm.errors import NotFoundError, SwarmError
 from swarm.linux.libc import malloc_trim
 
@@ -265,7 +266,7 @@ class Repairs:
         subjects = notifications.get(names.HOST_SCOPE, Notifications()).changed(node.outbound.mtu)
         suspects.topics |= {subject for subject in subjects if isinstance(subject, Topic)}
         subjects -= suspects.topics
-        if names.MESH_DEVICE in subjects or (subjects and node.outbound.needs(subjects)):
+        if MESH_DEVICE in subjects or (subjects and node.outbound.needs(subjects)):
             suspects.topics.add(Topic.ANYTHING)
         if self._settings.source in subjects:
             suspects.topics.add(Topic.CONFIGURATION)

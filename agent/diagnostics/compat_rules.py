@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from agent.dataplane.names import MESH_DEVICE
 from agent.endpoints import Endpoint
+from swarm.contract import MESH_DEVICE
 from swarm.errors import HostError
 from swarm.linux.firewall import ACCEPT, DROP, RETURN, Condition, Filter, Packet, Rule
 from swarm.linux.firewall_reader import read_filters

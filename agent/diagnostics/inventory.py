@@ -8,12 +8,11 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Final
 
-from agent.engines.detect import TASK_LABEL
 from agent.engines.host import HostEngine, Phase
 from agent.linux import sockets
 from agent.networks import Attachment
 from agent.ports.hostports import HostPort
-from swarm.contract import GOSSIP_PORT
+from swarm.contract import GOSSIP_PORT, TASK_LABEL
 from swarm.reports.facts import ListenerFacts, VolumeFacts
 
 MAX_WRITERS: Final = 10

@@ -14,8 +14,6 @@ PODMAN: Final = Path("/run/podman/podman.sock")
 SOCKETS: Final = (DOCKER, PODMAN)
 """Default Engine API sockets of Docker and Podman, in order of preference."""
 
-TASK_LABEL: Final = "com.docker.swarm.task.id"
-"""Label of the containers that belong to service tasks."""
 
 TASK_OPTION: Final = "overswarm.task"
 """Driver option by which a task's container claims the task's addresses."""

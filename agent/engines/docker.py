@@ -17,12 +17,13 @@ from typing import Any, Final, NamedTuple, TypeVar
 import structlog
 
 from agent.engines.adapter import Adapter, Podman
-from agent.engines.detect import TASK_LABEL, EngineVersion, Event
+from agent.engines.detect import EngineVersion, Event
 from agent.engines.facts import data_paths, engine_facts
 from agent.engines.plugin import NAME, has_other_plugins
 from agent.engines.userns import IdMap, id_maps
 from agent.networks.attachment import MAX_ALIASES, MAX_LINKS, MAX_NAME
 from agent.networks.network import is_overlay, overlay_network
+from swarm.contract import SHORT_ID, TASK_LABEL
 from swarm.docker import process
 from swarm.docker.address_pools import Pool, docker_pools
 from swarm.docker.client import Engine, EngineError
@@ -58,7 +59,6 @@ NETWORK_OPTION: Final = "network"
 Docker passes neither that ID nor the network's name to the driver.
 """
 
-SHORT_ID: Final = 12
 DATA_ROOT: Final = "/var/lib/docker"
 
 _ENDPOINT_SETTINGS: Final = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")

@@ -26,7 +26,7 @@ import structlog
 
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines.detect import TASK_OPTION
-from agent.engines.docker import SHORT_ID, Container
+from agent.engines.docker import Container
 from agent.engines.hosts_file import remove_address, unmap_address
 from agent.engines.links import (
     NAME_OPTION,
@@ -40,7 +40,7 @@ from agent.networks import AttachRequest, NetnsOwner, Networks, NetworksGate
 from agent.networks.attachment import Attachment
 from agent.networks.expected import TaskEndpoint
 from agent.watched import wait_for
-from swarm.contract import DERIVED_MAC_OPTION
+from swarm.contract import DERIVED_MAC_OPTION, SHORT_ID
 from swarm.errors import (
     DeadlineError,
     InvalidArgumentError,

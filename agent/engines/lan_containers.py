@@ -16,14 +16,15 @@ import structlog
 
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines import sandboxes
-from agent.engines.detect import TASK_LABEL, Event
-from agent.engines.docker import SHORT_ID, Docker, read_container
+from agent.engines.detect import Event
+from agent.engines.docker import Docker, read_container
 from agent.engines.host import CONNECTED, HostEngine
 from agent.engines.networks import EngineNetworks
 from agent.networks import Attachment, NetnsOwner, Networks, ServiceConfig, Stage
 from agent.networks.attachment import names_of_task
 from agent.session.service import Session
 from agent.supervision import cancel
+from swarm.contract import SHORT_ID, TASK_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import SwarmError
 from swarm.linux.netns import netns_exists

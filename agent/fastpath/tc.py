@@ -25,12 +25,11 @@ from agent.linux.netlink import (
     to_int,
     to_text,
 )
+from agent.linux.subscription import DELQDISC, NEWQDISC
 
 PRIORITY: Final = 0xF076
 """Priority of our tc filters. They run late, so that other filters still see every packet."""
 
-_NEWQDISC = 36
-_DELQDISC = 37
 _GETQDISC = 38
 _NEWFILTER = 44
 _DELFILTER = 45
@@ -80,12 +79,12 @@ def add_qdisc(index: int, *, shared: bool = False) -> Message:
     if shared:
         body += attribute(_INGRESS_BLOCK, SHARED_INGRESS.parent)
         body += attribute(_EGRESS_BLOCK, SHARED_EGRESS.parent)
-    return Message(_NEWQDISC, CREATE, body, accepted=frozenset({errno.EEXIST, errno.ENODEV}))
+    return Message(NEWQDISC, CREATE, body, accepted=frozenset({errno.EEXIST, errno.ENODEV}))
 
 
 def delete_qdisc(index: int) -> Message:
     body = _TCMSG.pack(index, _CLSACT_HANDLE, _CLSACT, 0)
-    return Message(_DELQDISC, 0, body, accepted=NOT_FOUND)
+    return Message(DELQDISC, 0, body, accepted=NOT_FOUND)
 
 
 def qdiscs(netlink: NetlinkSocket) -> dict[int, str]:

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 from agent.fastpath import libbpf
 from agent.linux import conntrack, rtnetlink
 from agent.linux.netlink import Message, NetlinkError, attribute
+from agent.linux.rtnetlink import GETROUTE, RTA_DST
 from agent.linux.sysctl import IpSysctls
 from swarm.util.ip import IPAddress
 
@@ -46,8 +47,6 @@ _SYSCTLS: Final = {
     **dict.fromkeys(_TIMEOUTS, _ESTABLISHED),
 }
 _RESET: Final = struct.Struct("=16sHH2xH16sII")
-_GETROUTE = 26
-_RTA_DST = 1
 
 
 class Reset(NamedTuple):
@@ -108,7 +107,7 @@ def expire(resets: Collection[Reset]) -> None:
         for ip in {reset.local for reset in resets}:
             header = struct.pack("=BB10x", rtnetlink.FAMILY[ip.version], ip.max_prefixlen)
             with contextlib.suppress(NetlinkError):  # it is unreachable
-                if body := netlink.get(Message(_GETROUTE, 0, header + attribute(_RTA_DST, ip))):
+                if body := netlink.get(Message(GETROUTE, 0, header + attribute(RTA_DST, ip))):
                     ports[ip] = rtnetlink.parse_route(body).ifindex
     genuine = [reset for reset in resets if ports.get(reset.local) == reset.port]
     conntrack.expire_tcp(

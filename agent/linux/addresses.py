@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from agent.linux import subscription
 from agent.linux.netlink import NETLINK_ROUTE, split
-from agent.linux.rtnetlink import RouteSocket, parse_address
+from agent.linux.rtnetlink import NEWADDR, RouteSocket, parse_address
 from swarm.errors import HostError
 from swarm.linux.netns import in_netns
 from swarm.util.ip import IPAddress
@@ -35,7 +35,7 @@ class AddressEvents:
                 yield False, 0, None
             for kind, _, _, body in split(data or b""):
                 index, address = parse_address(body)
-                yield kind == subscription.NEWADDR, index, address.ip
+                yield kind == NEWADDR, index, address.ip
 
 
 class InterfaceWatch(AddressEvents):

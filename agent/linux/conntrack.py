@@ -25,6 +25,7 @@ from agent.linux.netlink import (
     attributes,
     nested,
 )
+from agent.linux.rtnetlink import FAMILY
 from swarm.errors import WireError
 from swarm.util.ip import IPAddress
 
@@ -65,7 +66,6 @@ _TCP_FLAGS = (4, 5)
 _CLOSED_FIRST = 0x04
 _UNACKNOWLEDGED = 0x10
 _NFGENMSG = struct.Struct("=BBH")
-_FAMILIES: Final = {4: 2, 6: 10}
 _TIMEOUT: Final = 7
 _TCP: Final = 6
 _SCTP: Final = 132
@@ -204,7 +204,7 @@ def delete(entries: Iterable[Connection]) -> int:
     """Delete conntrack entries, and return their number."""
     messages = []
     for entry in entries:
-        header = _NFGENMSG.pack(_FAMILIES[entry.backend.version], 0, 0)
+        header = _NFGENMSG.pack(FAMILY[entry.backend.version], 0, 0)
         # The connection may have ended in the meantime.
         messages.append(Message(_DELETE, 0, header + entry.identity, accepted=NOT_FOUND))
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
@@ -220,7 +220,7 @@ def delete_if_still(is_stale: Callable[[Connection], bool], hints: Collection[by
     count = 0
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         for entry in filter(is_stale, find(hints)):
-            key = _NFGENMSG.pack(_FAMILIES[entry.backend.version], 0, 0) + entry.identity
+            key = _NFGENMSG.pack(FAMILY[entry.backend.version], 0, 0) + entry.identity
             current = parse(netlink.get(Message(_GET, 0, key)) or b"")
             if current is not None and is_stale(current):
                 netlink.request(Message(_DELETE, 0, key, accepted=NOT_FOUND))
@@ -274,7 +274,7 @@ def _tcp_key(connection: TcpTuple) -> bytes:
         attribute(_DST_PORT, port.to_bytes(2, "big")),
     )
     addresses = nested(_TUPLE_IP, *map(attribute, kinds, (source, target)))
-    header = _NFGENMSG.pack(_FAMILIES[source.version], 0, 0)
+    header = _NFGENMSG.pack(FAMILY[source.version], 0, 0)
     return header + nested(_TUPLE_ORIG, addresses, nested(_TUPLE_PROTO, *ports))
 
 
@@ -285,7 +285,7 @@ def forget_unacknowledged() -> None:
     messages = []
     for entry in find([bytes([_TCP])]):
         if entry.open:
-            header = _NFGENMSG.pack(_FAMILIES[entry.backend.version], 0, 0)
+            header = _NFGENMSG.pack(FAMILY[entry.backend.version], 0, 0)
             messages.append(Message(_NEW, 0, header + entry.identity + change, accepted=NOT_FOUND))
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         netlink.request(*messages)
@@ -317,7 +317,7 @@ def find_to(backends: Collection[IPAddress]) -> Iterator[Connection]:
     if not (is_ipv4 and len(backends) <= _MAX_FILTERS and _can_filter_replies()):
         return find({ip.packed for ip in backends})
     flags = nested(_FILTER, attribute(_FILTER_REPLY_FLAGS, _FILTER_IP_SRC))
-    header = _NFGENMSG.pack(_FAMILIES[4], 0, 0)
+    header = _NFGENMSG.pack(FAMILY[4], 0, 0)
     bodies = []
     with NetlinkSocket(NETLINK_NETFILTER) as netlink:
         for ip in () if _is_empty(netlink) else set(backends):

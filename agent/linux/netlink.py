@@ -56,7 +56,7 @@ _NLMSG_DONE = 3
 _NLA_F_NESTED: Final = 0x8000
 _NLMSGERR_ATTR_MSG: Final = 1
 _NLM_F_ACK_TLVS: Final = 0x200
-_SOL_NETLINK = 270
+SOL_NETLINK = 270
 _NETLINK_CAP_ACK = 10
 _NETLINK_EXT_ACK = 11
 
@@ -220,8 +220,8 @@ class NetlinkSocket:
         self._socket = socket.socket(
             socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol
         )
-        self._socket.setsockopt(_SOL_NETLINK, _NETLINK_CAP_ACK, 1)
-        self._socket.setsockopt(_SOL_NETLINK, _NETLINK_EXT_ACK, 1)
+        self._socket.setsockopt(SOL_NETLINK, _NETLINK_CAP_ACK, 1)
+        self._socket.setsockopt(SOL_NETLINK, _NETLINK_EXT_ACK, 1)
         set_buffer(self._socket, socket.SO_RCVBUF, _RECEIVE_BUFFER)
         self._socket.settimeout(_TIMEOUT)
         try:

@@ -55,21 +55,21 @@ NTF_MASTER = 0x04
 NTF_EXT_LEARNED = 0x10
 NTF_STICKY = 0x40
 
-_NEWLINK = 16
-_DELLINK = 17
+NEWLINK = 16
+DELLINK = 17
 _GETLINK = 18
 _SETLINK = 19
-_NEWADDR = 20
-_DELADDR = 21
+NEWADDR = 20
+DELADDR = 21
 _GETADDR = 22
-_NEWROUTE = 24
-_DELROUTE = 25
-_GETROUTE = 26
-_NEWNEIGH = 28
-_DELNEIGH = 29
+NEWROUTE = 24
+DELROUTE = 25
+GETROUTE = 26
+NEWNEIGH = 28
+DELNEIGH = 29
 _GETNEIGH = 30
 _NEWRULE = 32
-_DELRULE = 33
+DELRULE = 33
 _GETRULE = 34
 _SETNEIGHTBL = 67
 
@@ -120,7 +120,7 @@ _IFA_BROADCAST = 4
 _IFA_FLAGS = 8
 _IFA_F_NODAD = 0x02
 _IFA_F_NOPREFIXROUTE = 0x200
-_RTA_DST = 1
+RTA_DST = 1
 _RTA_OIF = 4
 _RTA_GATEWAY = 5
 _RTA_MULTIPATH = 9
@@ -252,7 +252,7 @@ def set_bridge_port(index: int, *, isolated: bool, learns: bool) -> Message:
         attribute(_IFLA_BRPORT_GROUP_FWD_MASK, struct.pack("=H", _ALL_BUT_PAUSE)),
     )
     info = nested(_IFLA_LINKINFO, attribute(_IFLA_INFO_SLAVE_KIND, "bridge"), data)
-    return Message(_NEWLINK, 0, _ifinfo(index) + info)
+    return Message(NEWLINK, 0, _ifinfo(index) + info)
 
 
 def _create(
@@ -274,7 +274,7 @@ def _create(
         body += attribute(_IFLA_GROUP, group)
     if netns is not None:
         body += attribute(_IFLA_NET_NS_FD, netns)
-    return Message(_NEWLINK, CREATE, body)
+    return Message(NEWLINK, CREATE, body)
 
 
 def set_link(
@@ -329,12 +329,12 @@ def loopback_up() -> None:
 
 
 def delete_link(name: str) -> Message:
-    return Message(_DELLINK, 0, _ifinfo() + attribute(_IFLA_IFNAME, name), accepted=NOT_FOUND)
+    return Message(DELLINK, 0, _ifinfo() + attribute(_IFLA_IFNAME, name), accepted=NOT_FOUND)
 
 
 def delete_link_group(group: int) -> Message:
     """Delete all links of an interface group."""
-    return Message(_DELLINK, 0, _ifinfo() + attribute(_IFLA_GROUP, group), accepted=NOT_FOUND)
+    return Message(DELLINK, 0, _ifinfo() + attribute(_IFLA_GROUP, group), accepted=NOT_FOUND)
 
 
 def set_arp_retries(index: int, *, interval: int, attempts: int) -> Message:
@@ -362,11 +362,11 @@ def put_address(index: int, address: IPInterface, *, prefix_route: bool = True) 
     body = _address(index, address) + attribute(_IFA_FLAGS, flags)
     if address.version == 4 and address.network.prefixlen < 31:  # some programs read this address
         body += attribute(_IFA_BROADCAST, address.network.broadcast_address)
-    return Message(_NEWADDR, CREATE_OR_REPLACE, body)
+    return Message(NEWADDR, CREATE_OR_REPLACE, body)
 
 
 def delete_address(index: int, address: IPInterface) -> Message:
-    return Message(_DELADDR, 0, _address(index, address), accepted=NOT_FOUND)
+    return Message(DELADDR, 0, _address(index, address), accepted=NOT_FOUND)
 
 
 def _address(index: int, address: IPInterface) -> bytes:
@@ -404,7 +404,7 @@ def put_route(
     flags = _RTNH_F_ONLINK if onlink else 0
     body = _RTMSG.pack(
         family, target.prefixlen, 0, tos, short_table, protocol, scope, kind, flags
-    ) + attribute(_RTA_DST, target.network_address)
+    ) + attribute(RTA_DST, target.network_address)
     if not short_table:
         body += attribute(_RTA_TABLE, table)
     if index is not None:
@@ -413,7 +413,7 @@ def put_route(
         body += attribute(_RTA_GATEWAY, via)
     if metric:
         body += attribute(_RTA_PRIORITY, metric)
-    return Message(_NEWROUTE, CREATE_OR_REPLACE, body)
+    return Message(NEWROUTE, CREATE_OR_REPLACE, body)
 
 
 def delete_route(
@@ -430,7 +430,7 @@ def delete_route(
     put = put_route(
         target, protocol=protocol, index=index, via=via, kind=kind, table=table, tos=tos
     )
-    return Message(_DELROUTE, 0, put.body, accepted=NOT_FOUND)
+    return Message(DELROUTE, 0, put.body, accepted=NOT_FOUND)
 
 
 def append_loopback_route(index: int, *, protocol: int) -> Message:
@@ -470,7 +470,7 @@ def create_rule(rule: Rule) -> Message:
 
 
 def delete_rule(rule: Rule) -> Message:
-    return Message(_DELRULE, 0, _rule(rule), accepted=NOT_FOUND)
+    return Message(DELRULE, 0, _rule(rule), accepted=NOT_FOUND)
 
 
 def _rule(rule: Rule) -> bytes:
@@ -491,36 +491,36 @@ def put_neighbour(
 ) -> Message:
     """Add or replace a neighbour entry."""
     body = _NDMSG.pack(FAMILY[ip.version], index, state, flags, 0) + attribute(_NDA_DST, ip)
-    return Message(_NEWNEIGH, CREATE_OR_REPLACE, body + attribute(_NDA_LLADDR, _mac(mac)))
+    return Message(NEWNEIGH, CREATE_OR_REPLACE, body + attribute(_NDA_LLADDR, _mac(mac)))
 
 
 def delete_neighbour(index: int, ip: IPAddress) -> Message:
     body = _NDMSG.pack(FAMILY[ip.version], index, 0, 0, 0) + attribute(_NDA_DST, ip)
-    return Message(_DELNEIGH, 0, body, accepted=NOT_FOUND)
+    return Message(DELNEIGH, 0, body, accepted=NOT_FOUND)
 
 
 def put_fdb_entry(index: int, mac: str, vtep: IPAddress) -> Message:
     """Set the tunnel endpoint to which a VXLAN device sends frames for a MAC address."""
-    return Message(_NEWNEIGH, CREATE_OR_REPLACE, _fdb_entry(index, mac, vtep))
+    return Message(NEWNEIGH, CREATE_OR_REPLACE, _fdb_entry(index, mac, vtep))
 
 
 def append_fdb_entry(index: int, mac: str, vtep: IPAddress) -> Message:
     """Add a tunnel endpoint to a VXLAN device's flood list for a multicast MAC address."""
-    return Message(_NEWNEIGH, NLM_F_CREATE | NLM_F_APPEND, _fdb_entry(index, mac, vtep))
+    return Message(NEWNEIGH, NLM_F_CREATE | NLM_F_APPEND, _fdb_entry(index, mac, vtep))
 
 
 def delete_fdb_entry(index: int, mac: str, vtep: IPAddress) -> Message:
-    return Message(_DELNEIGH, 0, _fdb_entry(index, mac, vtep), accepted=NOT_FOUND)
+    return Message(DELNEIGH, 0, _fdb_entry(index, mac, vtep), accepted=NOT_FOUND)
 
 
 def put_bridge_entry(index: int, mac: str) -> Message:
     """Pin a MAC address to a bridge's port."""
-    return Message(_NEWNEIGH, CREATE_OR_REPLACE, _bridge_entry(index, mac))
+    return Message(NEWNEIGH, CREATE_OR_REPLACE, _bridge_entry(index, mac))
 
 
 def delete_bridge_entry(index: int, mac: str) -> Message:
     not_a_port = {errno.EOPNOTSUPP}  # the entry went when the link left its bridge
-    return Message(_DELNEIGH, 0, _bridge_entry(index, mac), accepted=NOT_FOUND | not_a_port)
+    return Message(DELNEIGH, 0, _bridge_entry(index, mac), accepted=NOT_FOUND | not_a_port)
 
 
 def _bridge_entry(index: int, mac: str) -> bytes:
@@ -681,7 +681,7 @@ class RouteSocket(NetlinkSocket):
 
         With a ``kind``, such as :data:`RTN_UNICAST`, the others are left out.
         """
-        request = Message(_GETROUTE, 0, _RTMSG.pack(FAMILY[version], 0, 0, 0, 0, 0, 0, 0, 0))
+        request = Message(GETROUTE, 0, _RTMSG.pack(FAMILY[version], 0, 0, 0, 0, 0, 0, 0, 0))
         routes = []
         for body in self._dump_family(request):
             *_, found_kind, flags = _RTMSG.unpack_from(body)
@@ -695,7 +695,7 @@ class RouteSocket(NetlinkSocket):
             FAMILY[ip.version], ip.max_prefixlen, 0, 0, 0, 0, 0, 0, _RTM_F_FIB_MATCH
         )
         try:
-            body = self.get(Message(_GETROUTE, 0, header + attribute(_RTA_DST, ip)))
+            body = self.get(Message(GETROUTE, 0, header + attribute(RTA_DST, ip)))
         except NetlinkError:  # there is no route, or it is unreachable, prohibited or a black hole
             return None
         return None if body is None else parse_route(body)
@@ -800,7 +800,7 @@ def parse_route(body: bytes) -> RouteEntry:
     family, length, _, _, table, protocol, _, kind, _ = _RTMSG.unpack_from(body)
     attrs = attributes(body, _RTMSG.size)
     address_size = 4 if family == FAMILY[4] else 16
-    raw = attrs.get(_RTA_DST, bytes(address_size))
+    raw = attrs.get(RTA_DST, bytes(address_size))
     via = attrs.get(_RTA_GATEWAY)
     index = to_int(attrs.get(_RTA_OIF))
     return RouteEntry(

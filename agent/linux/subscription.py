@@ -13,19 +13,16 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from agent.linux.descriptors import lifted
-from agent.linux.netlink import DATAGRAM, NLM_F_REPLACE, OWN_FDB_STATE, OWN_PORTS
-from agent.linux.rtnetlink import AF_BRIDGE, NTF_SELF, NUD_PERMANENT
+from agent.linux.netlink import DATAGRAM, NLM_F_REPLACE, OWN_FDB_STATE, OWN_PORTS, SOL_NETLINK
+from agent.linux.rtnetlink import (
+    AF_BRIDGE,
+    NEWNEIGH,
+    NEWROUTE,
+    NTF_SELF,
+    NUD_PERMANENT,
+)
 from swarm.linux.userns import set_buffer
 
-NEWLINK = 16
-DELLINK = 17
-NEWADDR = 20
-DELADDR = 21
-NEWROUTE = 24
-DELROUTE = 25
-NEWNEIGH = 28
-DELNEIGH = 29
-DELRULE = 33
 NEWNETCONF = 80
 DELNSID = 89
 NEWQDISC = 36
@@ -46,7 +43,6 @@ MAX_DATAGRAMS: Final = 10_000
 
 _RECEIVE_BUFFER: Final = 1 << 20
 _SO_ATTACH_FILTER = 26
-_SOL_NETLINK = 270
 _NETLINK_LISTEN_ALL_NSID = 8
 _LOAD: Final = {"I": 0x20, "H": 0x28, "B": 0x30}
 _AND = 0x54
@@ -137,7 +133,7 @@ def subscribe(
         if clauses:
             attach_filter(sock, _compile(clauses))
         if peers:
-            sock.setsockopt(_SOL_NETLINK, _NETLINK_LISTEN_ALL_NSID, 1)
+            sock.setsockopt(SOL_NETLINK, _NETLINK_LISTEN_ALL_NSID, 1)
         sock.bind((0, sum(1 << (group - 1) for group in groups)))
         sock = lifted(sock)
         stack.pop_all()

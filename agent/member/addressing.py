@@ -11,10 +11,11 @@ import structlog
 from agent.linux.addresses import AddressMonitor
 from agent.member import follow
 from agent.member.address import Addresses, host_addresses, resolve, source_address
-from agent.member.member import NOT_IN_SWARM, RECONNECT_TIMEOUT, Member
+from agent.member.member import RECONNECT_TIMEOUT, Member
 from agent.member.settings import AddressOptions
 from agent.member.state import MemberInfo
 from agent.watched import wait_for
+from swarm.contract import NOT_IN_SWARM
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.net.sockets import split_target
 from swarm.util.ip import IPAddress

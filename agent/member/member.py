@@ -33,7 +33,7 @@ from agent.runtime.runtime import Runtime
 from agent.session.events import SessionPhase
 from agent.supervision import cancel, supervise
 from agent.watched import Changes
-from swarm.contract import NOT_LOCKED, WRONG_UNLOCK_KEY
+from swarm.contract import NOT_IN_SWARM, NOT_LOCKED, WRONG_UNLOCK_KEY
 from swarm.errors import (
     DeadlineError,
     HostError,
@@ -91,7 +91,6 @@ NOT_MANAGER: Final = (
     "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. "
     "Please run this command on a manager node or promote the current node to a manager."
 )
-NOT_IN_SWARM: Final = "This node is not part of a swarm"
 
 LOCKED: Final = "this manager is locked: run 'swarm unlock' and enter its unlock key"
 

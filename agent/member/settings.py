@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import ipaddress
 from dataclasses import dataclass, field
-from typing import Final
 
 from swarm.errors import InvalidArgumentError
 from swarm.identity.certs import Credentials
 from swarm.model import NodeAvailability
-
-_HOUR_NS: Final = 3600 * 1_000_000_000
+from swarm.util.durations import HOUR
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,7 +87,7 @@ class ClusterOptions:
                 raise InvalidArgumentError(
                     f"default address pool {pool!r} is not a subnet: give one such as 10.20.0.0/16"
                 ) from error
-        if 0 < self.cert_expiry_ns < _HOUR_NS:
+        if 0 < self.cert_expiry_ns < HOUR:
             raise InvalidArgumentError("node certificates must be valid for at least an hour")
 
 

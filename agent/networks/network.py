@@ -23,6 +23,7 @@ from agent.networks.attachment import Attachment, Exposure
 from agent.networks.files import CachedEntry, GossipCache
 from agent.networks.records import addresses_by_key, endpoint_records, member_of
 from agent.networks.routes import CLAIM_TABLE, Claim, Routes, decode_claim_untrusted
+from swarm.contract import ENCRYPTED_OPTION, MTU_OPTION, VNI_OPTION
 from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
 from swarm.model import Network
 from swarm.settings import bridging
@@ -30,9 +31,6 @@ from swarm.settings.network_options import Scope, is_bridged, parse_options
 from swarm.util.ip import IPAddress, IPNetwork, parse_interface
 
 DRIVER: Final = "overlay"
-VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"
-MTU_OPTION: Final = "com.docker.network.driver.mtu"
-ENCRYPTED_OPTION: Final = "encrypted"
 
 OWN_CLAIMS: Final = "own_claims"
 """Name of the gossip cache table that stores this node's claims to floating addresses.

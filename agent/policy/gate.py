@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from agent.dataplane.plan.matches import IP
 from agent.dataplane.watch.monitor import claim_thread
-from agent.policy.matches import IP
 from agent.policy.outbound import resolved_set, used_set
 from agent.policy.resolved import Journal, Lookup, Resolved
 from agent.policy.rules import OUTBOUND_TABLE

@@ -12,9 +12,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from agent.dataplane.plan.matches import IP
 from agent.nft import Elements, Table
-from agent.policy.matches import IP, UNRECORDED, by_set, flow_set, hooked, record_rules
-from agent.policy.rules import REFUSED, TABLE
+from agent.policy.matches import UNRECORDED, by_set, flow_set, hooked, record_rules
+from agent.policy.rules import TABLE
+from swarm.reports.flows import REFUSED
 from swarm.settings.policy import Identity
 from swarm.util.ip import IPAddress
 

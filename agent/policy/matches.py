@@ -10,6 +10,7 @@ import ipaddress
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
+from agent.dataplane.plan.matches import IP
 from agent.nft import Chain, Elements
 from swarm.settings.policy import Ports
 from swarm.util.ip import IPNetwork
@@ -20,7 +21,6 @@ FLOW_TIMEOUT: Final = "1h"
 UNRECORDED: Final = "unrecorded"
 """Name of the counter for connections that were not recorded because their set was full."""
 
-IP: Final = {4: "ip", 6: "ip6"}
 
 _NUMBERS: Final = {"tcp": 6, "udp": 17, "sctp": 132}
 _HAS_PORTS: Final = "{ 6, 17, 132 }"

@@ -17,9 +17,9 @@ import itertools
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from agent.dataplane.plan.matches import IP
 from agent.nft import Elements, Table
 from agent.policy.matches import (
-    IP,
     UNRECORDED,
     Element,
     by_set,
@@ -30,7 +30,8 @@ from agent.policy.matches import (
     prefix_matches,
     record_rules,
 )
-from agent.policy.rules import ALLOWED, DIRECTIONS, OUTBOUND_TABLE, REFUSED, REQUEST, Direction
+from agent.policy.rules import DIRECTIONS, OUTBOUND_TABLE, REQUEST, Direction
+from swarm.reports.flows import ALLOWED, REFUSED
 from swarm.settings.policy import OutboundRule, names_in
 
 MAX_USED: Final = 65535

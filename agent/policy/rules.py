@@ -23,9 +23,9 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from agent.dataplane.names import PORT_PREFIX, ROUTER_LINK_LOCAL, VXLAN_PREFIX
+from agent.dataplane.plan.matches import IP
 from agent.nft import Table
 from agent.policy.matches import (
-    IP,
     UNRECORDED,
     digest,
     flow_set,
@@ -34,15 +34,13 @@ from agent.policy.matches import (
     prefix_matches,
     record_rules,
 )
+from swarm.reports.flows import ALLOWED, AUDITED, REFUSED
 from swarm.settings.policy import Mode, Rule
 from swarm.util.ip import IPNetwork
 
 TABLE: Final = "inet overswarm-policy"
 OUTBOUND_TABLE: Final = "inet overswarm-outbound"
 
-ALLOWED: Final = "allowed"
-REFUSED: Final = "refused"
-AUDITED: Final = "audited"
 OUTCOMES: Final = (ALLOWED, REFUSED, AUDITED)
 
 _ALLOWED = 1  # a rule allows the connection

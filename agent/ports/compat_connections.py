@@ -12,12 +12,13 @@ from dataclasses import replace
 from typing import Final
 
 from agent.balancer import challenges
-from agent.dataplane.names import MESH_DEVICE, MESH_PROTOCOL, MESH_ROUTING_TABLE
+from agent.dataplane.names import MESH_PROTOCOL, MESH_ROUTING_TABLE
 from agent.dataplane.plan.objects import KernelObject, RoutingRule, Sysctl
 from agent.linux import conntrack
 from agent.linux.rtnetlink import RouteSocket, Rule
 from agent.nft.table import Chain, Elements, Table, with_rules
 from agent.ports.mesh_links import route_to_router
+from swarm.contract import MESH_DEVICE
 from swarm.util.ip import IPAddress, IPNetwork
 
 _CHECK_INTERVAL: Final = 60.0

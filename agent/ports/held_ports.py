@@ -15,6 +15,7 @@ from typing import Final
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.protocol import PORT, Held
 from agent.linux.descriptors import lifted
+from swarm.linux.libc import IP_FREEBIND
 from swarm.util.ip import IPAddress
 
 MARKER: Final = "held-ports"
@@ -27,7 +28,6 @@ _SOCKETS: Final = {
     "sctp": (socket.SOCK_STREAM, 132),  # IPPROTO_SCTP
 }
 _UNSUPPORTED: Final = {errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT, errno.ESOCKTNOSUPPORT}
-_IP_FREEBIND: Final = 15
 
 
 class HeldPorts:
@@ -73,7 +73,7 @@ class HeldPorts:
             on_failure.enter_context(sock)
             if address.version == 6:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, free)
+            sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, free)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, shared)
             _bind(sock, protocol, (str(address), number))
             on_failure.pop_all()

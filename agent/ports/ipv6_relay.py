@@ -29,6 +29,7 @@ from agent.dataplane.plan.timeouts import UDP_TIMEOUT
 from agent.linux.descriptors import lifted
 from agent.ports.mesh_rules import LOOPBACK, RELAY_TARGET
 from agent.processes import readable
+from swarm.linux.libc import IP_FREEBIND
 from swarm.net.limiter import FairLimiter, ipv6_groups
 from swarm.util.ip import IPAddress
 
@@ -41,7 +42,6 @@ BUSY_UDP_TIMEOUT: Final = 30.0
 _KINDS: Final = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _CHUNK: Final = 1 << 16
 _ERROR_PAUSE: Final = 0.1
-_IP_FREEBIND: Final = 15
 
 Port = tuple[str, int]
 
@@ -152,7 +152,7 @@ class Ipv6Relay:
             else:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
             if route.address != self._address:  # a new address is tentative at first
-                sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+                sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
             if held:
                 _discard_datagrams(sock)
             else:

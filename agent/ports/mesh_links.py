@@ -15,7 +15,7 @@ from functools import partial
 from ipaddress import ip_address, ip_interface, ip_network
 from typing import Final
 
-from agent.dataplane.names import MESH_DEVICE, MESH_PEER, MESH_PROTOCOL, ROUTE_PROTOCOL
+from agent.dataplane.names import MESH_PEER, MESH_PROTOCOL, ROUTE_PROTOCOL
 from agent.dataplane.plan.objects import (
     Address,
     KernelObject,
@@ -28,6 +28,7 @@ from agent.dataplane.plan.objects import (
 )
 from agent.linux.rtnetlink import RT_TABLE_LOCAL, Rule
 from agent.ports.mesh_rules import HOST_ADDRESSES, LOOPBACK, NODE_MARK, SUBNET_MASK, MeshNode
+from swarm.contract import MESH_DEVICE
 from swarm.reports.mesh import MESH_ADDRESSES
 from swarm.util.ip import IPAddress, IPNetwork
 

@@ -37,9 +37,10 @@ from ipaddress import ip_address
 from typing import Final
 
 from agent.balancer.rules import CLEAR_MARK
-from agent.dataplane.names import MESH_DEVICE, MESH_MARK_TABLE, PORT_PREFIX
+from agent.dataplane.names import MESH_MARK_TABLE, PORT_PREFIX
 from agent.nft.table import Chain, Elements, Table, with_rules
 from agent.ports.claims import MeshService, MeshTask
+from swarm.contract import MESH_DEVICE
 from swarm.reports.mesh import MESH_ADDRESSES
 from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
 from agent.engines.adapter import Adapter
-from agent.engines.detect import SOCKETS, TASK_LABEL, EngineVersion
+from agent.engines.detect import SOCKETS, EngineVersion
 from agent.engines.host import EngineState
 from agent.linux.init_process import NULL_SIGNAL
 from agent.runtime.logs import LogLine
@@ -48,7 +48,7 @@ from agent.tasks.startup import Startup
 from agent.tasks.wiring import Wiring
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import DOCKER_SOCKET
+from swarm.contract import DOCKER_SOCKET, TASK_LABEL
 from swarm.docker.client import EngineError
 from swarm.docker.task_templates import expand_payload
 from swarm.errors import SwarmError, UnavailableError

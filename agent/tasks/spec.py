@@ -13,7 +13,6 @@ from typing import Final
 from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.message import DecodeError
 
-from agent.engines.detect import TASK_LABEL
 from agent.networks import ServiceConfig
 from agent.networks.attachment import names_of_task
 from agent.runtime import messages
@@ -22,7 +21,7 @@ from swarm import specs
 from swarm.api import codec
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
-from swarm.contract import PROCESS_KIND
+from swarm.contract import PROCESS_KIND, TASK_LABEL
 from swarm.docker.task_templates import task_name
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.model import NetworkAttachment, PortConfig, PublishMode, Task

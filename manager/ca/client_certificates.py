@@ -32,6 +32,7 @@ from swarm.identity.certs import (
     verify_chain,
 )
 from swarm.model import BlacklistedCertificate, ClientCertificate, Cluster
+from swarm.util.durations import SECOND
 
 MAX_CLIENTS: Final = 256
 """Maximum number of valid client certificates in a cluster."""
@@ -148,7 +149,7 @@ def revoke_client_certificate(tx: Transaction, name: str) -> None:
     if not revoked:
         raise NotFoundError(f"client certificate {name} not found")
     # After a restore, the client may have a renewal that its record does not show.
-    latest_expiry = tx.now + int(MAX_VALIDITY.total_seconds()) * 1_000_000_000
+    latest_expiry = tx.now + int(MAX_VALIDITY.total_seconds()) * SECOND
     refused = {
         record.cn: BlacklistedCertificate(expiry=latest_expiry + REFUSE_AFTER_EXPIRY)
         for record in revoked

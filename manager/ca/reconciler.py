@@ -19,9 +19,9 @@ from manager.cluster.changes import ChangeFeed
 from manager.store import Store, Transaction
 from swarm.errors import InvariantError, SwarmError
 from swarm.model import Cluster, Node
+from swarm.util.durations import SECOND
 
 RETRY_SECONDS: Final = 1.0
-_SECOND: Final = 1_000_000_000
 
 log = structlog.get_logger(__name__)
 
@@ -56,7 +56,7 @@ async def reconcile_root_ca(store: Store, clock: Clock) -> None:
         waits = [next_batch - clock.monotonic()] if step.renew else []
         if step.check_at is not None:
             waits.append(step.check_at - clock.wall())
-        pause = max(min(waits), 0) / _SECOND if waits else None
+        pause = max(min(waits), 0) / SECOND if waits else None
 
 
 def _request_renewals(tx: Transaction) -> int:

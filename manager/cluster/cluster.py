@@ -39,6 +39,7 @@ from swarm.model import (
     RaftConfig,
     RootCA,
 )
+from swarm.util.durations import DAY, HOUR, SECOND
 
 NAME: Final = "default"
 """The only name a cluster may have."""
@@ -46,16 +47,16 @@ NAME: Final = "default"
 UNLOCK_KEY: Final = "swarm-manager"
 """Subsystem name of the key that unlocks managers."""
 
-REFUSE_AFTER_EXPIRY: Final = 7 * 86400 * 1_000_000_000
+REFUSE_AFTER_EXPIRY: Final = 7 * DAY
 """How long a removed node's certificate stays refused after it expires, in nanoseconds."""
 
-TELL_REMOVED: Final = 3600 * 1_000_000_000
+TELL_REMOVED: Final = HOUR
 """How long managers keep announcing a removed node's address, in nanoseconds.
 
 Gossip forgets a dead member after half of this time anyway.
 """
 
-MIN_CERTIFICATE_EXPIRY: Final = 3600 * 1_000_000_000
+MIN_CERTIFICATE_EXPIRY: Final = HOUR
 LOG_ENTRIES_FOR_SLOW_FOLLOWERS: Final = 500
 
 Entropy: TypeAlias = Callable[[int], bytes]
@@ -204,7 +205,7 @@ def removed_addresses(view: View, now: int) -> tuple[str, ...]:
 def expiry_of(chain_pem: bytes) -> int:
     """Return when a certificate expires, in nanoseconds since the epoch."""
     leaf = certificates_untrusted(chain_pem)[0]
-    return int(leaf.not_valid_after_utc.timestamp()) * 1_000_000_000
+    return int(leaf.not_valid_after_utc.timestamp()) * SECOND
 
 
 def forget_expired_certificates(tx: Transaction) -> None:

@@ -14,8 +14,9 @@ from manager.cluster.errors import SequenceError
 from manager.cluster.runtime_spec import files_of
 from manager.store import Transaction
 from swarm.model import Edit, Service
+from swarm.util.durations import MINUTE
 
-MAX_DEPLOYMENT: Final = 15 * 60 * 1_000_000_000
+MAX_DEPLOYMENT: Final = 15 * MINUTE
 """Idle time after which a stack deployment is considered abandoned, in nanoseconds."""
 
 

@@ -16,6 +16,7 @@ from manager.cluster.annotations import check_labels, check_name
 from manager.store import Subnet, parse_address, parse_subnet, vnis_of
 from swarm.contract import (
     ENCRYPTED_OPTION,
+    MAX_MTU,
     MAX_SUBNETS,
     MTU_OPTION,
     PREDEFINED_LABEL,
@@ -55,7 +56,6 @@ LONGEST_PREFIX: Final = {4: 30, 6: 126}
 
 MIN_MTU: Final = {4: 576 + 76, 6: 1280 + 76}
 """Minimum underlay MTU, by the network's highest IP version. The tunnel adds 76 bytes."""
-MAX_MTU: Final = 65535
 
 NO: Final = frozenset({"false", "0", "no", "off"})
 

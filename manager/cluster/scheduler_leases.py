@@ -16,6 +16,7 @@ from manager.store import StoredLease, Transaction
 from swarm.errors import ExhaustedError, InvalidArgumentError
 from swarm.features import Feature
 from swarm.scheduler.model import Lease, LeaseLostError
+from swarm.util.durations import SECOND
 
 MAX_LEASES: Final = 256
 MAX_HOLDER: Final = 256
@@ -25,16 +26,14 @@ MIN_SECONDS: Final = 2
 DEFAULT_SECONDS: Final = 15
 MAX_SECONDS: Final = 600
 
-_SECOND: Final = 1_000_000_000
-
 
 def acquire_lease(
     tx: Transaction, name: str, *, token: str, holder: str, client_id: str, duration: int
 ) -> None:
     """Create the lease on a name, unless it is held. ``duration`` is in nanoseconds, or 0."""
     check_name(name)
-    duration = duration or DEFAULT_SECONDS * _SECOND
-    if not MIN_SECONDS * _SECOND <= duration <= MAX_SECONDS * _SECOND:
+    duration = duration or DEFAULT_SECONDS * SECOND
+    if not MIN_SECONDS * SECOND <= duration <= MAX_SECONDS * SECOND:
         raise InvalidArgumentError(f"a lease must last {MIN_SECONDS} to {MAX_SECONDS} seconds")
     if len(holder) > MAX_HOLDER:
         raise InvalidArgumentError(f"the holder may have at most {MAX_HOLDER} characters")

@@ -19,6 +19,7 @@ from typing import Final
 
 from swarm import timing
 from swarm.errors import BusyError, StaleError
+from swarm.util.durations import SECOND
 
 AT_ONCE: Final = 16
 """Maximum number of sessions being opened at the same time.
@@ -26,7 +27,6 @@ AT_ONCE: Final = 16
 This bounds the delay of other work on the event loop.
 """
 
-SECOND: Final = 1_000_000_000
 MAX_WAIT: Final = int(timing.ADMISSION_WAIT * SECOND)
 
 RETRY_SECONDS: Final = (3, 10)

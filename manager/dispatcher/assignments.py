@@ -34,8 +34,8 @@ from swarm.model import (
     TaskStatus,
 )
 from swarm.settings import balancing
+from swarm.util.durations import MILLISECOND
 
-MILLISECOND: Final = 1_000_000
 ADDRESS_DELAY: Final = 150 * MILLISECOND
 """Delay between sending a load-balancer address and the tasks that need it, in nanoseconds.
 

@@ -17,10 +17,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from manager.dispatcher.sessions import SECOND
 from swarm.compat_messages import clone_addresses
 from swarm.contract import CLONE_PREFIX, CLONE_REFUSAL
 from swarm.errors import BusyError, ConflictError
+from swarm.util.durations import SECOND
 
 PROOF_HEARTBEATS: Final = 2
 """Number of heartbeats from a session's holder that prove a second host to be a clone.

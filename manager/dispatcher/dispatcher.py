@@ -46,7 +46,7 @@ from manager.dispatcher.assignments import (
 from manager.dispatcher.clones import Clones
 from manager.dispatcher.keepers import AskKeeper, Keepers
 from manager.dispatcher.mass_loss import is_drained, is_mass_loss
-from manager.dispatcher.sessions import SECOND, Sessions, heartbeat_period
+from manager.dispatcher.sessions import Sessions, heartbeat_period
 from manager.dispatcher.stop_leases import StopLeases
 from manager.store import Change, Store, Transaction
 from swarm.errors import (
@@ -80,6 +80,7 @@ from swarm.net.sockets import split_target
 from swarm.presence import MASS_LOSS, MEANINGS, Presence, Signal, presence_of, signal_of
 from swarm.reports.stalls import Part
 from swarm.timing import MISSED_HEARTBEATS
+from swarm.util.durations import SECOND
 
 MANAGER_WEIGHT: Final = 10
 """The weight advertised for every manager, so that nodes choose among them evenly."""

@@ -19,7 +19,7 @@ from manager.clock import Clock
 from manager.cluster.changes import transact_in_batches
 from manager.cluster.nodes import set_lease
 from manager.cluster.tasks import is_active, is_live
-from manager.dispatcher.sessions import SECOND, Sessions
+from manager.dispatcher.sessions import Sessions
 from manager.store import Store, Transaction
 from swarm import keeper_protocol, timing
 from swarm.contract import GOSSIP_PORT
@@ -27,6 +27,7 @@ from swarm.errors import WireError
 from swarm.keeper_protocol import MAX_ORDER, MAX_TASKS, NONCE_SIZE
 from swarm.model import KeeperContact, Node, NodeLease, TaskState
 from swarm.presence import meaning_of
+from swarm.util.durations import SECOND
 
 SILENT_ROUNDS: Final = 5
 """A keeper that has stopped answering is asked only once in this many rounds."""

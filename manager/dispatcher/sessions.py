@@ -19,8 +19,8 @@ from swarm.errors import InvalidArgumentError, NotFoundError, UnavailableError
 from swarm.identity.ids import new_id
 from swarm.presence import MEANINGS, Presence, Signal, advance
 from swarm.timing import MISSED_HEARTBEATS, RECONNECT_PERIODS
+from swarm.util.durations import SECOND
 
-SECOND: Final = 1_000_000_000
 DEFAULT_PERIOD: Final = int(timing.HEARTBEAT_PERIOD * SECOND)
 MAX_HEARTBEATS: Final = 200
 """Maximum total heartbeats per second. In larger swarms, each node sends them less often."""

@@ -12,12 +12,13 @@ from manager.clock import Clock
 from manager.cluster.changes import transact_in_batches
 from manager.cluster.nodes import set_lease, set_presence
 from manager.dispatcher.mass_loss import is_drained
-from manager.dispatcher.sessions import SECOND, Sessions
+from manager.dispatcher.sessions import Sessions
 from manager.store import Store, Transaction, View
 from swarm import timing
 from swarm.contract import RESTART_NOTICE
 from swarm.model import Node, NodeLease
 from swarm.presence import Presence, presence_of
+from swarm.util.durations import SECOND
 
 
 class _Timer(NamedTuple):

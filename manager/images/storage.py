@@ -13,12 +13,12 @@ from typing import Final
 import structlog
 from google.protobuf.message import DecodeError
 
-from manager.config import SECOND
 from swarm.api.overswarm.v1.images_pb2 import Blob, ImageRecord
 from swarm.errors import NotFoundError, SwarmError
 from swarm.images.blobs import BlobDirectory, disk_errors
 from swarm.images.reference import DIGEST, RETENTION_SECONDS, parse
 from swarm.util.disk import on_disk
+from swarm.util.durations import SECOND
 from swarm.util.files import private_directory, replace_file
 
 RESUME_SECONDS: Final = 3600

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from manager.config import SECOND
 from swarm.errors import ExhaustedError
+from swarm.util.durations import SECOND
 
 MAX_TRANSFERS: Final = 8
 MAX_NODE_TRANSFERS: Final = 3

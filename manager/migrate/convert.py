@@ -24,7 +24,7 @@ from manager.cluster.network_spec import (
 )
 from manager.cluster.secrets import check_file
 from manager.cluster.service_spec import check_service_spec, service_networks
-from manager.cluster.services import ACTIVE, update_service
+from manager.cluster.services import ACTIVE, PAUSED, update_service
 from manager.migrate.bridging import Bridging
 from manager.migrate.docker_state import DockerState
 from manager.migrate.report import Code, Finding, hostname_of
@@ -61,7 +61,6 @@ from swarm.model import (
     NodeState,
     Service,
     TaskState,
-    UpdateState,
     Version,
 )
 from swarm.settings import policy
@@ -80,7 +79,6 @@ _WITHOUT_TABLE: Final = {
     "resource": ("custom resources", "remove it with the program that created it"),
     "extension": ("extensions", "remove it with the program that created it"),
 }
-_PAUSED: Final = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
 _OLD_INGRESS_LABEL: Final = "com.docker.swarm.internal"
 """The label that marks the ingress network in swarms created before Docker 17.05."""
 
@@ -443,7 +441,7 @@ class _Conversion:
             advice = (
                 f"try again in a moment; if this persists: docker service update --force {name}"
             )
-        elif status is not None and status.state in _PAUSED:
+        elif status is not None and status.state in PAUSED:
             code = Code.DIFFERENT
             problem = "its last update has failed, and remains paused"
             advice = "update it again or roll it back, before or after the migration"

@@ -28,10 +28,10 @@ from manager.process.leadership import transact_until_successful
 from manager.store import Store
 from swarm.model import Cluster, Node
 from swarm.util.disk import on_disk
+from swarm.util.durations import SECOND
 
 MAX_FILE: Final = 4096
 MAX_SLEEP: Final = 3600.0
-_SECOND: Final = 1_000_000_000
 
 log = structlog.get_logger(__name__)
 
@@ -72,7 +72,7 @@ class KeyAge:
 
     def seconds_left(self, period: float) -> float:
         """Return the seconds until the next key rotation, given one every ``period`` seconds."""
-        return max(period - (self._wall() - self._since) / _SECOND, 0.0)
+        return max(period - (self._wall() - self._since) / SECOND, 0.0)
 
 
 async def record_key_age(store: Store, age: KeyAge) -> None:

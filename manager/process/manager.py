@@ -22,7 +22,7 @@ from manager.clock import Clock, utc
 from manager.cluster.changes import ChangeFeed
 from manager.cluster.cluster import forget_expired_certificates
 from manager.cluster.nodes import check_version, demote_lost_managers
-from manager.config import SECOND, ManagerConfig, Mode
+from manager.config import ManagerConfig, Mode
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.images.evacuation import evacuate
 from manager.images.replicator import Replicator
@@ -69,6 +69,7 @@ from swarm.net.sockets import listen_tcp
 from swarm.process.notify import Notifier
 from swarm.reports.stalls import Part
 from swarm.util.disk import on_disk
+from swarm.util.durations import SECOND
 
 KEY_AGE_FILE: Final = "network-keys.json"
 CLEANUP_SECONDS: Final = 3600.0

@@ -39,6 +39,7 @@ from manager.store import Change, Store, Transaction, View
 from swarm.errors import InvariantError, SwarmError
 from swarm.model import Config, Network, Node, Secret, Service, Task, TaskState
 from swarm.specs import restart_policy_of
+from swarm.util.durations import SECOND
 
 ATTACHMENT_SECONDS: Final = 60
 """Seconds that a terminated attachment task is kept before it is deleted."""
@@ -120,7 +121,7 @@ class TaskReaper:
             if not task.service_id and task.spec.attachment is not None:
                 if ended:
                     ended_at = task.meta.updated_at or 0
-                    self._attachments[task.id] = ended_at + ATTACHMENT_SECONDS * 1_000_000_000
+                    self._attachments[task.id] = ended_at + ATTACHMENT_SECONDS * SECOND
             elif task.desired_state >= TaskState.REMOVE or (
                 task.service_id and task.service_id not in self._store.view.services
             ):

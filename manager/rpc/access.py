@@ -25,6 +25,7 @@ from swarm.identity.ids import ID_LENGTH
 from swarm.model import NodeRole
 from swarm.net.listener import peer_of
 from swarm.release import require_compatible
+from swarm.util.durations import SECOND
 
 FORWARDED: Final = "forwarded_cert"
 FORWARDED_NODE: Final = "forwarded_cert_cn"
@@ -187,7 +188,7 @@ def authorize_by_certificate(
         if issued is None:
             return True
         latest_change = max(member.meta.updated_at or 0 for member in store.view.nodes.all())
-        return latest_change > (issued + CLOCK_SKEW) * 1_000_000_000
+        return latest_change > (issued + CLOCK_SKEW) * SECOND
 
     return authorize
 

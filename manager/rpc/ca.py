@@ -46,10 +46,9 @@ from swarm.model import (
     NodeAvailability,
     NodeRole,
 )
+from swarm.util.durations import SECOND
 
-_SECOND: Final = 1_000_000_000
-
-MIN_ROTATION_INTERVAL: Final = GENERATION_PAUSE.seconds * _SECOND
+MIN_ROTATION_INTERVAL: Final = GENERATION_PAUSE.seconds * SECOND
 """Minimum time between requested key rotations, in nanoseconds.
 
 Nodes must receive every generation of keys.
@@ -173,7 +172,7 @@ class ClientCertificates:
     ) -> scheduler_pb2.CreateClientCertificateResponse:
         name = required(request.name, "name")
         cn = caller.new_id()
-        seconds = min(max(request.validity_ns // _SECOND, 0), 1 << 40)
+        seconds = min(max(request.validity_ns // SECOND, 0), 1 << 40)
         validity = timedelta(seconds=seconds) if request.validity_ns else DEFAULT_VALIDITY
 
         def build(tx: Transaction) -> tuple[ClientCertificate, bytes]:
@@ -257,7 +256,7 @@ class Keys:
         if previous is not None and now - previous < MIN_ROTATION_INTERVAL:
             raise PreconditionError(
                 "the keys were rotated a moment ago, and nodes learn one generation at a time; "
-                f"try again in {MIN_ROTATION_INTERVAL // _SECOND} seconds"
+                f"try again in {MIN_ROTATION_INTERVAL // SECOND} seconds"
             )
         self._last_rotation = now
         try:

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
+from swarm.util.durations import SECOND
 
 MAX_STREAMS: Final = 4096
 """Maximum number of log streams tracked per node.
@@ -41,13 +42,13 @@ class LogPosition:
     def rewind(self) -> pb.LogSubscriptionOptions:
         """Return subscription options that make the node resend any logs the client missed."""
         self._repeated = dict(self._delivered)
-        since = self._options.since.seconds * 10**9 + self._options.since.nanos
+        since = self._options.since.seconds * SECOND + self._options.since.nanos
         if self._options.tail:
             # The node's clock may be behind ours.
             newest = max((time for time, _ in self._delivered.values()), default=self._began_at)
             since = max(since, min(self._began_at, newest))
         options = pb.LogSubscriptionOptions(streams=self._options.streams, follow=True)
-        options.since.seconds, options.since.nanos = divmod(since, 10**9)
+        options.since.seconds, options.since.nanos = divmod(since, SECOND)
         return options
 
     def advance(self, messages: Iterable[pb.LogMessage]) -> list[pb.LogMessage]:
@@ -56,7 +57,7 @@ class LogPosition:
         for message in messages:
             key = (message.context.task_id[:MAX_TASK_ID], message.stream)
             timestamp = message.timestamp
-            time = timestamp.seconds * 10**9 + timestamp.nanos
+            time = timestamp.seconds * SECOND + timestamp.nanos
             if key in self._repeated:
                 last, count = self._repeated.pop(key)
                 if time < last or (time == last and count):

@@ -14,11 +14,11 @@ from manager.rpc.filters import bounded
 from manager.rpc.requests import StoreClient
 from manager.scheduler.planner import plan_size
 from manager.scheduler.report import report_rollout
-from manager.scheduler.restarts import SECOND
 from manager.store import View
 from swarm.api import codec
 from swarm.api.overswarm.v1 import rollouts_pb2 as pb
 from swarm.errors import InvariantError, SwarmError
+from swarm.util.durations import SECOND
 
 MAX_REPORT_AGE: Final = SECOND
 """How long the report of a large service is reused while nothing changes, in nanoseconds."""

@@ -12,11 +12,12 @@ from dataclasses import replace
 from typing import Final
 
 from manager.cluster.schedules import next_run
-from manager.scheduler.restarts import MAX_RESTART_DELAY, SECOND
+from manager.scheduler.restarts import MAX_RESTART_DELAY
 from manager.store import Transaction, View
 from swarm.errors import InvalidArgumentError
 from swarm.model import Service, Task, TaskState
 from swarm.specs import restart_policy_of
+from swarm.util.durations import HOUR, SECOND
 
 TOLERANCE: Final = 60 * SECOND
 """How far in the future a stored time may lie before it is corrected, in nanoseconds.
@@ -24,7 +25,6 @@ TOLERANCE: Final = 60 * SECOND
 This also tolerates small differences between the clocks of successive leaders.
 """
 
-HOUR: Final = 3600 * SECOND
 MAX_REPEATED: Final = 3 * HOUR
 """How far the clock may be set back without repeating a job's run, in nanoseconds.
 

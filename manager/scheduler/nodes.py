@@ -38,8 +38,9 @@ from swarm.model import (
 from swarm.presence import meaning_of
 from swarm.scheduler.constraints import has_platform, satisfies, spread_keys, value_of
 from swarm.specs import container_of, placement_of, resources_of
+from swarm.util.durations import SECOND
 
-FAILURE_MEMORY: Final = 300 * 1_000_000_000
+FAILURE_MEMORY: Final = 300 * SECOND
 """How long a failure or rejection counts against a node, in nanoseconds."""
 
 MAX_FAILURES: Final = 5

@@ -39,13 +39,7 @@ from manager.scheduler.nodes import (
     runs_first_release,
 )
 from manager.scheduler.plan import ServicePlan, Survey
-from manager.scheduler.restarts import (
-    SECOND,
-    after_restart,
-    delay_start,
-    delay_wait,
-    ended_unstarted,
-)
+from manager.scheduler.restarts import after_restart, delay_start, delay_wait, ended_unstarted
 from manager.scheduler.returns import last_change
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
@@ -68,6 +62,7 @@ from swarm.reports.writers import must_stop_first
 from swarm.scheduler.constraints import is_well_formed, satisfies
 from swarm.settings.local_data import is_sticky
 from swarm.specs import resources_of, restart_policy_of
+from swarm.util.durations import SECOND
 
 MAX_NEW_SLOTS: Final = 2000
 """Maximum number of slots that one plan adds, including those still waiting for a node.

@@ -15,8 +15,7 @@ from swarm.model import Service, SlotState, Task, TaskState
 from swarm.reports.rollout import RolloutWait, WaitCause
 from swarm.settings.compose import MAY_FINISH
 from swarm.specs import restart_policy_of
-
-SECOND: Final = 1_000_000_000
+from swarm.util.durations import SECOND
 
 STABLE_RUN: Final = 10 * SECOND
 """How long a task must run to reset the restart delay, in nanoseconds.

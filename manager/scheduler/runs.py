@@ -14,8 +14,8 @@ from swarm.contract import TIMEOUT_LABEL
 from swarm.docker.jobs import job_size
 from swarm.model import JobStatus, Service, SlotState, Task, TaskState
 from swarm.reports.job_health import is_scheduled
-from swarm.settings.cron import SECOND
 from swarm.specs import restart_policy_of
+from swarm.util.durations import SECOND
 
 MAX_SLEEP: Final = 60 * SECOND
 """Longest time between two checks of a scheduled job, in nanoseconds.

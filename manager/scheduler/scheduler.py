@@ -25,7 +25,6 @@ from manager.scheduler.executor import (
 )
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.planner import plan_service, plan_size, plan_slots
-from manager.scheduler.restarts import SECOND
 from manager.scheduler.returns import Returns
 from manager.store import Change, Store, StoreObject, View
 from swarm.errors import InvariantError, SwarmError
@@ -33,6 +32,7 @@ from swarm.identity.ids import new_id
 from swarm.model import Cluster, Network, Node, Service, SlotState, Task, TaskState
 from swarm.settings.policy import Mode, mode_of
 from swarm.timing import MAX_SCHEDULER_PAUSE
+from swarm.util.durations import SECOND
 
 REFUSAL_PAUSE: Final = 5 * SECOND
 """How long a node is skipped after a task could not be placed on it, in nanoseconds."""

@@ -29,7 +29,7 @@ move to another log.
 """
 
 from manager.store.addresses import Address, AddressPool, Subnet, parse_address, parse_subnet
-from manager.store.claims import MAX_VNI, MIN_VNI, holds_addresses, vnis_of
+from manager.store.claims import MIN_VNI, holds_addresses, vnis_of
 from manager.store.limits import TooLargeError
 from manager.store.log_format import MAX_CHANGES, StoreAction
 from manager.store.machine import RepeatedError
@@ -38,6 +38,7 @@ from manager.store.store import Store
 from manager.store.tables import ObjectTable, StoredLease, StoreObject, TableId, name_of
 from manager.store.transaction import Transaction, View
 from manager.store.watch import Change, Commit, Watch
+from swarm.contract import MAX_VNI
 
 __all__ = [
     "MAX_CHANGES",

@@ -15,7 +15,7 @@ from typing import TypeAlias
 
 from manager.store.addresses import Subnet, parse_address, parse_subnet
 from manager.store.tables import StoreObject
-from swarm.contract import VNI_OPTION
+from swarm.contract import MAX_VNI, VNI_OPTION
 from swarm.errors import InvalidArgumentError
 from swarm.model import (
     Cluster,
@@ -32,7 +32,6 @@ from swarm.model import (
 )
 
 MIN_VNI = 4096
-MAX_VNI = (1 << 24) - 1
 MAX_VNIS = 256
 """Maximum number of VNIs per network."""
 

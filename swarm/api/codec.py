@@ -27,6 +27,7 @@ from google.protobuf.message import DecodeError, Message
 
 from swarm.api.docker.swarmkit import control_pb2, dispatcher_pb2
 from swarm.errors import InvariantError, WireError
+from swarm.util.durations import SECOND
 
 PACKAGES = ("docker.swarmkit.v1", "overswarm.v1")
 """Protobuf packages that are searched, in order, for the message named after a dataclass."""
@@ -38,7 +39,6 @@ _SHARED = frozenset({"Network", "TaskSpec", "Endpoint"})
 For example, all tasks of a service share a ``TaskSpec``.
 """
 _MAX_SHARED = 256
-_SECOND = 1_000_000_000
 # The range of valid timestamps (the years 1 to 9999), in seconds since 1970.
 _FIRST_SECOND = -62_135_596_800
 _LAST_SECOND = 253_402_300_799
@@ -226,13 +226,13 @@ def _fill_shared(message: Any, value: object) -> None:
 
 
 def _fill_time(message: Any, value: int) -> None:
-    message.seconds, message.nanos = divmod(value, _SECOND)
+    message.seconds, message.nanos = divmod(value, SECOND)
 
 
 def _read_time(message: Any) -> int:
     """Convert a Timestamp or Duration to nanoseconds. Raise WireError if it is out of range."""
-    nanoseconds: int = message.seconds * _SECOND + message.nanos
-    if not _FIRST_SECOND <= nanoseconds // _SECOND <= _LAST_SECOND:
+    nanoseconds: int = message.seconds * SECOND + message.nanos
+    if not _FIRST_SECOND <= nanoseconds // SECOND <= _LAST_SECOND:
         raise WireError(f"timestamp {message.seconds} is out of range")
     return nanoseconds
 

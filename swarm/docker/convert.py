@@ -29,6 +29,7 @@ from swarm.docker.json_enums import JsonEnum
 from swarm.docker.json_fields import FORMS, OTHER_KEYS, snake_case
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.util.caching import bytes_cache
+from swarm.util.durations import SECOND
 
 Json = dict[str, Any]
 M = TypeVar("M", bound=Message)
@@ -36,7 +37,6 @@ M = TypeVar("M", bound=Message)
 MAX_SHOWN: Final = 256
 """Maximum number of characters of an invalid value that an error message quotes."""
 
-_SECOND: Final = 1_000_000_000
 _SECRET_KEYS: Final = frozenset({"data", "signingcakey"})
 """JSON keys whose values must never appear in error messages."""
 
@@ -131,7 +131,7 @@ def fields(data: object, name: str = "the body") -> Json:
 
 def rfc3339(time: Any) -> str:
     """Return a ``Timestamp`` as Docker writes it: in UTC, without trailing zeros."""
-    return times.rfc3339(time.seconds * _SECOND + time.nanos or None)
+    return times.rfc3339(time.seconds * SECOND + time.nanos or None)
 
 
 def _parse_timestamp(text: str) -> dict[str, int]:
@@ -399,8 +399,8 @@ def _well_known_type(
             return rfc3339, lambda value, _: create(**_parse_timestamp(value))
         case "google.protobuf.Duration":
             return (
-                lambda value: _int64(value.seconds * _SECOND + value.nanos),
-                lambda value, _: create(seconds=value // _SECOND, nanos=value % _SECOND),
+                lambda value: _int64(value.seconds * SECOND + value.nanos),
+                lambda value, _: create(seconds=value // SECOND, nanos=value % SECOND),
             )
         case "google.protobuf.BoolValue" | "google.protobuf.Int64Value":
             return lambda message: message.value, lambda value, _: create(value=value)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
+from swarm.util.durations import SECOND
+
 NO_TIME: Final = "0001-01-01T00:00:00Z"
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
@@ -25,5 +27,5 @@ def rfc3339(nanoseconds: int | None) -> str:
     """Format nanoseconds since the epoch as RFC 3339 in UTC, without trailing zeros."""
     if nanoseconds is None:
         return NO_TIME
-    seconds, fraction = divmod(nanoseconds, 10**9)
+    seconds, fraction = divmod(nanoseconds, SECOND)
     return f"{format_second(seconds)}.{fraction:09d}".rstrip("0").rstrip(".") + "Z"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import os
 
+IP_FREEBIND = 15
 CLONE_FS = 0x200
 CLONE_NEWNS = 0x2_0000
 CLONE_NEWUTS = 0x0400_0000

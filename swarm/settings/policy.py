@@ -62,7 +62,7 @@ _NAME: Final = re.compile(r"[a-zA-Z0-9][-_.a-zA-Z0-9]{0,252}", re.ASCII)
 _HOST_LABEL: Final = r"(?!-)[-_a-z0-9]{1,63}(?<!-)"
 _HOST_NAME: Final = re.compile(rf"(?=.{{1,253}}$)(?:{_HOST_LABEL}\.)+(?=[a-z]){_HOST_LABEL}")
 _PORTS: Final = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?", re.ASCII)
-_RULE_LIKE: Final = re.compile(r"^(?:none|audit|enforce)$|\s(?:from|to)\s", re.IGNORECASE)
+RULE_LIKE: Final = re.compile(r"^(?:none|audit|enforce)$|\s(?:from|to)\s", re.IGNORECASE)
 _T = TypeVar("_T")
 
 
@@ -363,7 +363,7 @@ def _resembles_policy_label(key: str, value: str) -> bool:
     words = ("policy", "allow", "outbound")
     return (
         family == "overswarm"
-        and bool(_RULE_LIKE.search(value.strip()))
+        and bool(RULE_LIKE.search(value.strip()))
         and bool(difflib.get_close_matches(rest.partition(".")[0], words, cutoff=0.75))
     )
 

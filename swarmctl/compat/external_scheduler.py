@@ -16,8 +16,9 @@ from swarm.errors import SwarmError
 from swarm.model import TaskState
 from swarm.scheduler import Refusal, SchedulerClient, TaskPlacement, WatchKind
 from swarm.scheduler.client import MAX_PLACEMENTS
+from swarm.util.durations import SECOND
 from swarmctl.compat.mirror import Mirror
-from swarmctl.compat.spread import SECOND, Plan, plan
+from swarmctl.compat.spread import Plan, plan
 
 AVOID: Final = 5 * SECOND
 """Nanoseconds for which a node is avoided after a service's placement on it was refused."""

@@ -13,10 +13,10 @@ from typing import Final
 
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState
 from swarm.specs import DEFAULT_RESTART_DELAY, placement_of, restart_policy_of, update_config_of
+from swarm.util.durations import SECOND
 from swarmctl.compat.mirror import Mirror
 from swarmctl.compat.wrappers import Placement, allows
 
-SECOND: Final = 1_000_000_000
 RESTART_DELAY: Final = DEFAULT_RESTART_DELAY
 """Default delay before a terminated task is replaced, in nanoseconds."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarm.api.docker.swarmkit.specs_pb2 import Mount, NetworkSpec, ServiceSpec
-from swarm.contract import STICKY_LABEL
+from swarm.contract import PROJECT_LABEL, STICKY_LABEL
 from swarm.settings import addressing, compose, devices
 from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_data
@@ -11,15 +11,7 @@ from swarm.settings.policy import STACK_LABEL
 from swarm.util.ip import IPAddress
 from swarmctl.deploy.data import local_data, named_volumes
 from swarmctl.deploy.files import KINDS
-from swarmctl.deploy.model import (
-    PROJECT_LABEL,
-    ClusterState,
-    FileName,
-    Project,
-    Report,
-    Stack,
-    StackService,
-)
+from swarmctl.deploy.model import ClusterState, FileName, Project, Report, Stack, StackService
 from swarmctl.deploy.name_conflicts import check_names
 from swarmctl.deploy.networks import PREDEFINED
 from swarmctl.deploy.port_conflicts import check_ports

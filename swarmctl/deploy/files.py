@@ -22,16 +22,9 @@ from swarm.api.docker.swarmkit.specs_pb2 import (
     ServiceSpec,
 )
 from swarm.api.docker.swarmkit.types_pb2 import Annotations, Driver
+from swarm.contract import PROJECT_LABEL
 from swarm.docker.convert import Json
-from swarmctl.deploy.model import (
-    PROJECT_LABEL,
-    ClusterState,
-    FileName,
-    FileSpec,
-    Project,
-    Report,
-    Stack,
-)
+from swarmctl.deploy.model import ClusterState, FileName, FileSpec, Project, Report, Stack
 from swarmctl.deploy.values import file_mode
 
 KINDS: Final = ("secret", "config")

@@ -19,7 +19,6 @@ from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.specs import may_run_on, pinned_node, stack_of
 from swarmctl.text import listed
 
-PROJECT_LABEL: Final = "com.docker.compose.project"
 IMAGE_LABEL: Final = "com.docker.stack.image"
 """Label of a service that holds its image as the file names it, without a pinned digest."""
 

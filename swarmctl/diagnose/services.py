@@ -22,9 +22,9 @@ from swarm.reports.rollout import OBSTACLES, RolloutPhase, RolloutReport, SlotPh
 from swarm.reports.writers import two_writers
 from swarm.settings.addressing import DISCOVERY
 from swarm.settings.allowlists import effective_key
-from swarm.settings.cron import SECOND
 from swarm.settings.local_data import risk_of
 from swarm.settings.policy import STACK_LABEL
+from swarm.util.durations import SECOND
 from swarmctl.diagnose.check import Check, note, quoted_command, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.text import listed

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from swarm.client import Client
+from swarm.contract import SHORT_ID
 from swarm.reports.facts import (
     INGRESS_MODE,
     ConnectionFacts,
@@ -35,9 +36,6 @@ from swarmctl.diagnose.policy import judge_ingress, judge_outbound, judge_policy
 
 MAX_TASKS: Final = 16
 """Maximum number of a service's tasks that one trace tests."""
-
-SHORT_ID: Final = 12
-"""Length of a short container ID, which is also a DNS name of the container."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from typing import Final
 
 from swarm.api.docker.swarmkit.specs_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME, Mount
+from swarm.contract import PROJECT_LABEL
 from swarm.docker.convert import Json, fields
 from swarm.reports.writers import SECOND_WRITER
 from swarm.settings.local_data import is_data
 from swarmctl.engineapi.request import Call
 
-_PROJECT_LABEL: Final = "com.docker.compose.project"
 _CONFIG_LABEL: Final = "com.docker.compose.config-hash"
 """A label that only Compose's containers have. Images that it has built name the project, too."""
 
@@ -27,7 +27,7 @@ def one_off_advice(body: Json) -> str:
     labels = fields(body).get("labels")
     if not isinstance(labels, dict) or _CONFIG_LABEL not in labels:
         return ""
-    project = labels.get(_PROJECT_LABEL)
+    project = labels.get(PROJECT_LABEL)
     return (
         f"If {project} is deployed on the swarm, use 'swarm deploy' instead of 'docker compose up',"
         f" and 'swarm service run {project}_SERVICE COMMAND' instead of 'docker compose run'"

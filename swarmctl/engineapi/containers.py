@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import quote, urlencode
 
+from swarm.contract import TASK_LABEL
 from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.added_subnets import additional_copies, copy_for, hide_copies
 from swarmctl.engineapi.compose_warnings import one_off_advice, second_writer_warnings
@@ -32,7 +33,6 @@ SEVERAL_NETWORKS: Final = (1, 44)
 """First API version that can create a container with several networks."""
 
 _MODES: Final = frozenset({"", "default", "bridge", "host", "none"})
-_TASK_LABEL: Final = "com.docker.swarm.task.id"
 _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 _LIMIT: Final = re.compile(r"[1-9][0-9]{0,18}")
 
@@ -122,7 +122,7 @@ async def _list(call: Call) -> Response:
         containers = json.loads(answer.body)
         kept = []
         for container in containers:
-            is_task = _TASK_LABEL in (container["Labels"] or ())
+            is_task = TASK_LABEL in (container["Labels"] or ())
             if is_task == wants_tasks:
                 kept.append(container)
         answer.body = json.dumps(kept[:limit]).encode()

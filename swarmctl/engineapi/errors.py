@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from swarm.api.overswarm.v1 import local_pb2
+from swarm.contract import NOT_IN_SWARM
 
 _STATUSES: Final = {
     "INVALID_ARGUMENT": 400,
@@ -32,7 +33,6 @@ Other errors keep the prefix, because programs match on it.
 _OUT_OF_SEQUENCE: Final = ("UNKNOWN", "update out of sequence")
 """The gRPC status and message with which SwarmKit rejects an outdated object version."""
 
-NOT_IN_SWARM: Final = "This node is not part of a swarm"
 IN_SWARM: Final = (
     'This node is already part of a swarm. Use "docker swarm leave" to leave this swarm and join'
     " another one."

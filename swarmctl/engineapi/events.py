@@ -14,6 +14,7 @@ from swarm.api.overswarm.v1 import events_pb2
 from swarm.docker.network_copies import ENGINE_DRIVER, original_name
 from swarm.errors import SwarmError, UnavailableError
 from swarm.util.backoff import Backoff
+from swarm.util.durations import SECOND
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.network_filters import has_labels
 from swarmctl.engineapi.networks import names_by_id, shown_ids
@@ -157,7 +158,7 @@ def _line(event: events_pb2.ObjectEvent) -> bytes:
         "Action": event.action,
         "Actor": {"ID": event.id, "Attributes": dict(sorted(event.attributes.items()))},
         "scope": "swarm",
-        "time": event.time_ns // 10**9,
+        "time": event.time_ns // SECOND,
         "timeNano": event.time_ns,
     }
     return json.dumps(shown).encode() + b"\n"

@@ -10,6 +10,7 @@ from urllib.parse import quote_plus
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.docker.frames import error_frame, frame
 from swarm.docker.times import format_second
+from swarm.util.durations import SECOND
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.responses import StreamResponse, Write
@@ -72,7 +73,7 @@ def _prefix(message: pb.LogMessage, *, timestamps: bool, details: bool) -> bytes
     prefix = b""
     if timestamps:
         at = message.timestamp
-        prefix = b"%b.%09dZ " % (_second(at.seconds), at.nanos % 10**9)
+        prefix = b"%b.%09dZ " % (_second(at.seconds), at.nanos % SECOND)
     if details:
         context = message.context
         attrs = message.attrs  # usually empty, and slow to iterate over
@@ -109,4 +110,4 @@ def _nanoseconds(text: str) -> int:
     is_number = seconds.isdecimal() and len(seconds) <= _MAX_DIGITS and f"0{fraction}".isdecimal()
     if not is_number or int(seconds) > _LAST_SECOND:
         raise RefusedError(400, f'invalid value for "since": {text:.64}')
-    return int(seconds) * 10**9 + int(fraction[:9].ljust(9, "0"))
+    return int(seconds) * SECOND + int(fraction[:9].ljust(9, "0"))

@@ -11,12 +11,12 @@ import structlog
 
 from swarm.api.docker.swarmkit import ca_pb2, control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.contract import NOT_LOCKED, WRONG_UNLOCK_KEY
+from swarm.contract import NOT_IN_SWARM, NOT_LOCKED, WRONG_UNLOCK_KEY
 from swarm.docker.convert import fields, to_json
 from swarm.identity.unlock import format_unlock_key
 from swarm.util.backoff import Backoff
 from swarmctl.engineapi.daemon import CALL_TIMEOUT, JOIN_TIMEOUT
-from swarmctl.engineapi.errors import IN_SWARM, NOT_IN_SWARM, RefusedError
+from swarmctl.engineapi.errors import IN_SWARM, RefusedError
 from swarmctl.engineapi.objects import cluster_json, tokens_json
 from swarmctl.engineapi.request import Call, read_spec, warn_of_other_keys
 from swarmctl.engineapi.responses import Response, answer

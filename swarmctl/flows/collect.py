@@ -16,6 +16,7 @@ from swarm.model import Network, Node, TaskState
 from swarm.reports.facts import Question
 from swarm.reports.flows import FlowFacts, FlowKey, FlowsQuestion, RecordingFacts
 from swarm.settings.policy import Mode, mode_of
+from swarm.util.durations import SECOND
 from swarmctl.diagnose.nodes import TIMEOUT, Answer, Nodes
 from swarmctl.text import natural, printable
 
@@ -214,7 +215,7 @@ def _recording_gaps(node: str, recording: RecordingFacts, network: str) -> Itera
         text = f"{node} cannot read its connections {where}: {printable(recording.error)}"
         yield Gap(text=text, network_id=recording.network_id)
     if recording.last_lost:
-        when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(recording.last_lost // 10**9 + 1))
+        when = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(recording.last_lost // SECOND + 1))
         noun = "connection" if recording.lost == 1 else "connections"
         count = f"{recording.lost} {noun}"
         if recording.lost:

@@ -9,13 +9,12 @@ from functools import partial
 from typing import Any, Final
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.contract import DERIVED_MAC_OPTION
+from swarm.contract import DERIVED_MAC_OPTION, TASK_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, HostError
 from swarm.util.files import read_json
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.host import Host
-from swarmctl.migrate.inventory import TASK_LABEL
 from swarmctl.migrate.journal import Record
 
 CONNECT_TIMEOUT: Final = 60.0

@@ -13,13 +13,12 @@ from dataclasses import replace
 from typing import Any
 
 from swarm.api.docker.swarmkit import objects_pb2
-from swarm.contract import LAYER2_OPTION
+from swarm.contract import LAYER2_OPTION, TASK_LABEL
 from swarm.docker.network_choice import NetworkChoice, has_net_admin
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.settings.network_options import is_bridged
 from swarm.settings.router_settings import router_settings
 from swarmctl.migrate.docker import Docker
-from swarmctl.migrate.inventory import TASK_LABEL
 from swarmctl.migrate.journal import Journal, Plan
 
 

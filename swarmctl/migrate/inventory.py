@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
+from swarm.contract import TASK_LABEL
 from swarm.model import Service, Task, TaskState
 from swarmctl.migrate.docker import Docker
 
 SERVICE_ID_LABEL: Final = "com.docker.swarm.service.id"
-TASK_LABEL: Final = "com.docker.swarm.task.id"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.contract import AGENT_VERSION_LABEL, CERTIFICATES, LAYER2_OPTION
+from swarm.contract import AGENT_VERSION_LABEL, CERTIFICATES, LAYER2_OPTION, TASK_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, PreconditionError, SwarmError, UnimplementedError
 from swarm.identity.certs import CertificateError, verify_chain
@@ -31,7 +31,7 @@ from swarmctl.migrate.docker import hostname
 from swarmctl.migrate.drain import drain, inspect, resume, worker_credentials
 from swarmctl.migrate.forward import UNDOING, name_of, runs_our_agent
 from swarmctl.migrate.host import Host
-from swarmctl.migrate.inventory import TASK_LABEL, Inventory, Promise, docker_tasks, read_containers
+from swarmctl.migrate.inventory import Inventory, Promise, docker_tasks, read_containers
 from swarmctl.migrate.journal import Plan, Record
 from swarmctl.migrate.network_keys import rewind_keys
 from swarmctl.migrate.verify import verify

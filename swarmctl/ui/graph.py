@@ -21,6 +21,7 @@ from swarm.reports.flows import (
 )
 from swarm.settings.policy import ALLOW, STACK_LABEL, parse_allow, service_identity
 from swarm.specs import container_of
+from swarm.util.durations import SECOND
 from swarmctl.flows.collect import Observed, port_text, server_text
 from swarmctl.ui.state import Json
 
@@ -108,7 +109,7 @@ def _merge_verdicts(
         "port": port_text(key),
         "verdict": verdict,
         "count": sum(flow.connections for flow in counted),
-        "last": latest.last_seen // 10**9,
+        "last": latest.last_seen // SECOND,
     }
     if key.server_kind == OUTSIDE:
         edge["address"] = server_text(key)

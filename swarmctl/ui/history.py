@@ -6,7 +6,8 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final
 
-from swarmctl.ui.state import SHORT_ID, Json
+from swarm.contract import SHORT_ID
+from swarmctl.ui.state import Json
 
 MAX_EVENTS: Final = 100
 SAMPLE_SECONDS: Final = 60.0

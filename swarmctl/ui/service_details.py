@@ -9,7 +9,7 @@ from swarm.model import JobStatus, Service, Task, TaskState
 from swarm.reports.homes import status_of
 from swarm.reports.job_health import failure_of, is_scheduled, last_success
 from swarm.reports.rollout import RolloutKind, RolloutPhase, RolloutReport, RolloutWait, SlotPhase
-from swarm.settings.cron import SECOND
+from swarm.util.durations import SECOND
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 
 MAX_TASKS: Final = 20

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Any, Final, TypeAlias
 
-from swarm.contract import ENCRYPTED_OPTION
+from swarm.contract import ENCRYPTED_OPTION, SHORT_ID
 from swarm.model import (
     Network,
     NetworkAttachment,
@@ -25,6 +25,7 @@ from swarm.presence import meaning_of
 from swarm.scheduler import ClusterState
 from swarm.settings.network_options import is_bridged
 from swarm.settings.policy import ALLOW, OUTBOUND, STACK_LABEL, Mode, mode_of
+from swarm.util.durations import SECOND
 from swarm.util.port_ranges import show_ranges
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.encryption import FORMATS
@@ -32,7 +33,6 @@ from swarmctl.ui.service_details import details_of, task_name
 
 Json: TypeAlias = dict[str, Any]
 
-SHORT_ID: Final = 12
 
 _NODE_STATES: Final = {
     NodeState.READY: "ready",
@@ -178,7 +178,7 @@ def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> 
         summary["failed"] = {
             "task": last.id,
             "host": last.node_id,
-            "time": (last.status.timestamp or 0) // 10**9,
+            "time": (last.status.timestamp or 0) // SECOND,
         }
     return summary
 

@@ -15,6 +15,7 @@ from typing import Final
 
 from agent.linux.rtnetlink import FAMILY
 from swarm.errors import HostError
+from swarm.linux.libc import IP_FREEBIND
 from swarm.util.ip import IPAddress
 
 PORTS: Final = range(61400, 61440)
@@ -22,7 +23,6 @@ PORTS: Final = range(61400, 61440)
 
 ENCAP_ESPINUDP: Final = 2
 _UDP_ENCAP: Final = 100
-_IP_FREEBIND: Final = 15
 
 
 def create(address: IPAddress) -> socket.socket:
@@ -33,7 +33,7 @@ def create(address: IPAddress) -> socket.socket:
     try:
         with socket.socket(FAMILY[address.version], socket.SOCK_DGRAM) as sock:
             sock.setblocking(False)
-            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+            sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
             sock.setsockopt(socket.IPPROTO_UDP, _UDP_ENCAP, ENCAP_ESPINUDP)
             for port in PORTS:
                 try:

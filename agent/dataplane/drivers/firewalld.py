@@ -10,8 +10,9 @@ import subprocess
 from collections.abc import Iterator
 from typing import Final
 
-from agent.dataplane.names import MESH_DEVICE, OUTBOUND_PREFIX
+from agent.dataplane.names import OUTBOUND_PREFIX
 from agent.dataplane.plan.objects import TrustedInterface
+from swarm.contract import MESH_DEVICE
 from swarm.errors import HostError
 from swarm.linux.nftables import LibraryCrashError, Nftables, NftablesError
 

@@ -14,17 +14,19 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from agent.dataplane.drivers.xfrm import (
+    ACTION_ALLOW,
+    DIR_OUT,
+    IPPROTO_UDP,
+    XFRMA_IF_ID,
+    XFRMA_MARK,
+    XFRMA_TMPL,
+)
 from agent.linux.netlink import attributes
 from agent.linux.rtnetlink import FAMILY
 from swarm.util.ip import IPAddress, IPNetwork
 
 _POLICY: Final = struct.Struct("=16s16s 2s2s 2xH HBBB 11x 96x I4xBB6x")  # xfrm_userpolicy_info
-_XFRMA_TMPL: Final = 5
-_XFRMA_MARK: Final = 21
-_XFRMA_IF_ID: Final = 31
-_DIR_OUT: Final = 1
-_ACTION_ALLOW: Final = 0
-_IPPROTO_UDP: Final = 17
 
 
 class HostPolicy(NamedTuple):
@@ -50,10 +52,10 @@ def parse(bodies: Iterable[bytes]) -> Iterator[HostPolicy]:
         fields = _POLICY.unpack_from(body)
         destination, source, port, port_mask, source_port_mask, family = fields[:6]
         destination_bits, source_bits, protocol, priority, direction, action = fields[6:]
-        if source_port_mask or (direction, action) != (_DIR_OUT, _ACTION_ALLOW):
+        if source_port_mask or (direction, action) != (DIR_OUT, ACTION_ALLOW):
             continue
         extras = attributes(body, _POLICY.size)
-        if protocol in {0, _IPPROTO_UDP} and not extras.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}:
+        if protocol in {0, IPPROTO_UDP} and not extras.keys() & {XFRMA_MARK, XFRMA_IF_ID}:
             size = 4 if family == FAMILY[4] else 16
             yield HostPolicy(
                 source=ipaddress.ip_network((source[:size], source_bits), strict=False),
@@ -63,7 +65,7 @@ def parse(bodies: Iterable[bytes]) -> Iterator[HostPolicy]:
                 port=int.from_bytes(port),
                 port_mask=int.from_bytes(port_mask),
                 priority=priority,
-                templates=extras.get(_XFRMA_TMPL, b""),
+                templates=extras.get(XFRMA_TMPL, b""),
             )
 
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE
+from agent.dataplane.names import DEVICE_GROUP
 from agent.linux.rtnetlink import LOOPBACK, RTN_UNICAST, Link, RouteEntry, RouteSocket
+from swarm.contract import MESH_DEVICE
 from swarm.settings.routes import HostRoute, encode_routes
 from swarm.util.ip import IPNetwork
 

@@ -15,8 +15,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from agent.dataplane.names import DEVICE_GROUP, MESH_DEVICE, OUTBOUND_PREFIX
+from agent.dataplane.names import DEVICE_GROUP, OUTBOUND_PREFIX
 from agent.dataplane.plan.objects import AcceptRule
+from swarm.contract import MESH_DEVICE
 from swarm.errors import HostError
 from swarm.linux.firewall import Rule, acts_as_policy
 from swarm.linux.firewall_reader import read_iptables_chain

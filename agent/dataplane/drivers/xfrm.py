@@ -30,19 +30,19 @@ GETPOLICY: Final = 0x15
 UPDPOLICY: Final = 0x19
 FLUSHSA: Final = 0x1C
 FLUSHPOLICY: Final = 0x1D
-_XFRMA_TMPL: Final = 5
+XFRMA_TMPL: Final = 5
 _XFRMA_REPLAY_VAL: Final = 10
 _XFRMA_ALG_AEAD: Final = 18
-_XFRMA_MARK: Final = 21
-_XFRMA_IF_ID: Final = 31
+XFRMA_MARK: Final = 21
+XFRMA_IF_ID: Final = 31
 _XFRMA_ENCAP: Final = 4
 _XFRMA_REPLAY_ESN_VAL: Final = 23
 _STATE_ESN: Final = 128
-_DIR_OUT: Final = 1
-_ACTION_ALLOW: Final = 0
+DIR_OUT: Final = 1
+ACTION_ALLOW: Final = 0
 _ACTION_BLOCK: Final = 1
 _MODE_TRANSPORT: Final = 0
-_IPPROTO_UDP: Final = 17
+IPPROTO_UDP: Final = 17
 _IPPROTO_ESP: Final = 50
 _PRIORITY_ALLOW: Final = 0
 _PRIORITY_BLOCK: Final = 1000
@@ -103,7 +103,7 @@ def _selector(policy: IpsecPolicy) -> bytes:
         FAMILY[policy.version],
         remote_bits,
         local_bits,
-        _IPPROTO_UDP,
+        IPPROTO_UDP,
         0,
         0,
     )
@@ -119,11 +119,11 @@ def put_policy(policy: IpsecPolicy, outer: bytes = b"") -> Message:
     template = b""
     if policy.spi is not None:
         priority = _PRIORITY_ALLOW
-        action = _ACTION_ALLOW
+        action = ACTION_ALLOW
         name = _ID.pack(_packed(policy.remote), _spi(policy.spi), _IPPROTO_ESP)
         algorithms = (0xFFFFFFFF,) * 3
         template = attribute(
-            _XFRMA_TMPL,
+            XFRMA_TMPL,
             _TEMPLATE.pack(
                 name,
                 FAMILY[policy.version],
@@ -136,13 +136,13 @@ def put_policy(policy: IpsecPolicy, outer: bytes = b"") -> Message:
             )
             + outer,
         )
-    tail = _POLICY_TAIL.pack(priority, 0, _DIR_OUT, action, 0, 0)
+    tail = _POLICY_TAIL.pack(priority, 0, DIR_OUT, action, 0, 0)
     # NEWPOLICY does not replace; UPDPOLICY also creates.
     return Message(UPDPOLICY, 0, _selector(policy) + _LIFETIME + _CURRENT + tail + template)
 
 
 def delete_policy(policy: IpsecPolicy) -> Message:
-    body = _POLICY_ID.pack(_selector(policy), 0, _DIR_OUT)
+    body = _POLICY_ID.pack(_selector(policy), 0, DIR_OUT)
     return Message(DELPOLICY, 0, body, accepted=NOT_FOUND)
 
 
@@ -216,9 +216,9 @@ def parse_policy(body: bytes) -> IpsecPolicy | None:
     extras = attributes(body, _POLICY_SIZE)
     selector = (direction, proto, _PORTS.unpack(sports))
     if (
-        selector != (_DIR_OUT, _IPPROTO_UDP, (_SOURCE_PORT, _SOURCE_MASK))
+        selector != (DIR_OUT, IPPROTO_UDP, (_SOURCE_PORT, _SOURCE_MASK))
         or family not in _VERSION
-        or extras.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}
+        or extras.keys() & {XFRMA_MARK, XFRMA_IF_ID}
     ):
         return None
     version = _VERSION[family]
@@ -227,15 +227,15 @@ def parse_policy(body: bytes) -> IpsecPolicy | None:
     spi: int | None = 0
     if (action, priority) == (_ACTION_BLOCK, _PRIORITY_BLOCK):
         spi = None
-    elif (action, priority) == (_ACTION_ALLOW, _PRIORITY_ALLOW) and local and remote:
-        spi = _template_spi(extras.get(_XFRMA_TMPL, b"")[: _TEMPLATE.size], local, remote)
+    elif (action, priority) == (ACTION_ALLOW, _PRIORITY_ALLOW) and local and remote:
+        spi = _template_spi(extras.get(XFRMA_TMPL, b"")[: _TEMPLATE.size], local, remote)
     port: int = _PORTS.unpack(dports)[0]
     return IpsecPolicy(local=local, remote=remote, port=port, version=version, spi=spi)
 
 
 def outer_templates(body: bytes) -> bytes:
     """Return all of a policy's templates except the first."""
-    return attributes(body, _POLICY_SIZE).get(_XFRMA_TMPL, b"")[_TEMPLATE.size :]
+    return attributes(body, _POLICY_SIZE).get(XFRMA_TMPL, b"")[_TEMPLATE.size :]
 
 
 def _template_spi(raw: bytes, local: IPAddress, remote: IPAddress) -> int:
@@ -270,7 +270,7 @@ def parse_association(body: bytes, local: IPAddress) -> SecurityAssociation | No
     if (
         material == b""
         or (mode, window, flags) != (_MODE_TRANSPORT, 0, wanted_flags)
-        or extras.keys() & {_XFRMA_MARK, _XFRMA_IF_ID}
+        or extras.keys() & {XFRMA_MARK, XFRMA_IF_ID}
     ):
         material, port = b"", 0  # differs from every wanted one
     sent = to_int(extras.get(_XFRMA_REPLAY_VAL))  # struct xfrm_replay_state: oseq comes first

@@ -12,7 +12,6 @@ from agent.dataplane.names import (
     DEVICE_GROUP,
     FORWARD_TABLE,
     IPSEC_TABLE,
-    MESH_DEVICE,
     MESH_PEER,
     MESH_PROTOCOL,
     MESH_ROUTING_TABLE,
@@ -50,6 +49,7 @@ from agent.linux.rtnetlink import (
 )
 from agent.linux.sysctl import IpSysctls
 from agent.nft import Chain, Table, compare
+from swarm.contract import MESH_DEVICE
 from swarm.linux.nftables import Listing, Nftables
 from swarm.util.ip import IPAddress
 

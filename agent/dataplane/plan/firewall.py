@@ -25,17 +25,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 from agent import nft
-from agent.dataplane.names import (
-    DEVICE_GROUP,
-    FORWARD_TABLE,
-    MESH_DEVICE,
-    PORT_PREFIX,
-    TABLE,
-    VXLAN_PREFIX,
-)
+from agent.dataplane.names import DEVICE_GROUP, FORWARD_TABLE, PORT_PREFIX, TABLE, VXLAN_PREFIX
 from agent.dataplane.plan import ttl_rules
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.table import Chain, change_commands, delete_commands, replace_commands, set_command
+from swarm.contract import MESH_DEVICE
 from swarm.util.ip import IPAddress
 
 _CLAMP: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"

@@ -9,9 +9,10 @@ from __future__ import annotations
 import itertools
 from typing import Final
 
-from agent.dataplane.names import MESH_DEVICE, TIMEOUTS_TABLE
+from agent.dataplane.names import TIMEOUTS_TABLE
 from agent.dataplane.plan.matches import IP
 from agent.nft.table import Chain, Table, with_rules
+from swarm.contract import MESH_DEVICE
 
 NAME: Final = f"inet {TIMEOUTS_TABLE}"
 

@@ -35,7 +35,8 @@ from agent.linux.netlink import (
     split,
     to_int,
 )
-from agent.linux.subscription import DELADDR, DELNEIGH, DELNSID, DELROUTE, DELRULE, NEWADDR, NEWLINK
+from agent.linux.rtnetlink import DELADDR, DELNEIGH, DELROUTE, DELRULE, NEWADDR, NEWLINK
+from agent.linux.subscription import DELNSID
 from swarm.errors import SwarmError
 from swarm.linux.netns import in_new_netns, open_netns
 

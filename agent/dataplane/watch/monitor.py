@@ -50,22 +50,24 @@ from agent.linux.netlink import (
     to_int,
     to_text,
 )
-from agent.linux.subscription import (
+from agent.linux.rtnetlink import (
     DELADDR,
     DELLINK,
     DELNEIGH,
-    DELQDISC,
     DELROUTE,
     DELRULE,
-    DELTFILTER,
-    IGNORE_OWN,
-    NETCONF_GROUPS,
     NEWADDR,
     NEWLINK,
     NEWNEIGH,
+    NEWROUTE,
+)
+from agent.linux.subscription import (
+    DELQDISC,
+    DELTFILTER,
+    IGNORE_OWN,
+    NETCONF_GROUPS,
     NEWNETCONF,
     NEWQDISC,
-    NEWROUTE,
     NEWTFILTER,
     NFTABLES_GROUP,
     OVERWRITES,
@@ -77,6 +79,7 @@ from agent.linux.subscription import (
     receive,
     subscribe,
 )
+from swarm.contract import MESH_DEVICE
 from swarm.errors import NotFoundError
 from swarm.linux.netns import in_netns, own_netns
 from swarm.reports.mesh import MESH_ADDRESSES
@@ -394,7 +397,7 @@ def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -
     went_down = not link.up and bool(changed & 1) and changed != 0xFFFFFFFF
     if on_host and link.kind == "vxlan":
         notes.subjects.add(Topic.TUNNELS)
-    if link.name == (names.MESH_DEVICE if on_host else names.MESH_PEER):
+    if link.name == (MESH_DEVICE if on_host else names.MESH_PEER):
         notes.subjects.add(Topic.ANYTHING)
     elif not on_host or link.group == names.DEVICE_GROUP:
         if went_down or kind == DELLINK or _has_new_offloads(link, body):

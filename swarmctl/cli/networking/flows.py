@@ -12,6 +12,7 @@ import click
 
 from swarm.errors import NotFoundError, PreconditionError, SwarmError
 from swarm.reports.flows import ALLOWED, AUDITED, CONTAINER, REFUSED, FlowFacts
+from swarm.util.durations import SECOND
 from swarm.util.lookup import lookup
 from swarmctl.cli.parsing.groups import Group
 from swarmctl.cli.parsing.options import (
@@ -330,8 +331,8 @@ def _row(flow: FlowFacts, network: str) -> Row:
         "Port": key.port,
         "Verdict": key.verdict,
         "Connections": flow.connections,
-        "FirstSeen": rfc3339(flow.first_seen // 10**9 * 10**9),
-        "LastSeen": rfc3339(flow.last_seen // 10**9 * 10**9),
+        "FirstSeen": rfc3339(flow.first_seen // SECOND * SECOND),
+        "LastSeen": rfc3339(flow.last_seen // SECOND * SECOND),
         "From": _selector(key.client_kind, key.client),
         "To": _selector(key.server_kind, server_text(key)),
         "Ports": port_text(key),

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import swarmctl.text
 from swarm.docker.times import rfc3339 as rfc3339  # noqa: PLC0414
+from swarm.util.durations import SECOND
 from swarmctl.cli.printing import compat_output
 from swarmctl.text import printable as printable  # noqa: PLC0414
 
@@ -20,7 +21,6 @@ FilterTest = Callable[[str], bool]
 
 ID_LENGTH: Final = 12
 _COLUMN_GAP: Final = 3
-_NANOSECONDS: Final = 1_000_000_000
 _NOT_IN_HEADINGS: Final = ("json", "split", "join", "title", "lower", "upper", "truncate")
 
 _CONTROL: Final = rb"\x1b(?!\[[\d;]*m)|[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f\x7f]|\xc2[\x80-\x9f]"
@@ -233,7 +233,7 @@ def ago(seconds: float) -> str:
 
 def since(nanoseconds: int) -> str:
     """Format the time elapsed since a timestamp in Docker's style, such as ``3 hours``."""
-    return ago(max(0.0, time.time() - nanoseconds / _NANOSECONDS))
+    return ago(max(0.0, time.time() - nanoseconds / SECOND))
 
 
 def show_ports(ports: Iterable[Row], mode: str) -> str:

@@ -12,6 +12,7 @@ import click
 
 from swarm.docker.frames import ERROR_STREAM
 from swarm.errors import NotFoundError, SwarmError
+from swarm.util.durations import SECOND
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.parsing.options import flag, option, parse_time, pass_api
 from swarmctl.cli.printing import compat_output
@@ -147,5 +148,5 @@ def _since(text: str) -> str:
     """Convert the value of ``--since`` to seconds since the epoch."""
     if not text:
         return "0"
-    seconds, fraction = divmod(max(parse_time(text), 0), 10**9)
+    seconds, fraction = divmod(max(parse_time(text), 0), SECOND)
     return f"{seconds}.{fraction:09d}"

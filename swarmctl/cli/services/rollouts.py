@@ -13,6 +13,7 @@ from swarm.contract import ENGINE_WARNING
 from swarm.errors import NotFoundError, PreconditionError, UnimplementedError
 from swarm.model import TaskState
 from swarm.reports.rollout import RolloutKind, RolloutPhase, RolloutReport, SlotPhase, WaitCause
+from swarm.util.durations import SECOND
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.services.compat_rollout import read_guess
 
@@ -97,4 +98,4 @@ def _why_failed(report: RolloutReport) -> str:
 def _until(time: int | None) -> str:
     if time is None:
         return ""
-    return f" until {datetime.fromtimestamp(time // 10**9).astimezone():%H:%M:%S}"
+    return f" until {datetime.fromtimestamp(time // SECOND).astimezone():%H:%M:%S}"

@@ -11,7 +11,7 @@ import pytest
 
 from manager.clock import Clock
 from manager.cluster.nodes import set_presence
-from manager.dispatcher.sessions import ORPHAN_AFTER, SECOND
+from manager.dispatcher.sessions import ORPHAN_AFTER
 from manager.process.task_reaper import ATTACHMENT_SECONDS
 from swarm.api.docker.swarmkit import (
     control_pb2,
@@ -23,6 +23,7 @@ from swarm.api.docker.swarmkit import (
 from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
 from swarm.model import NodeState, TaskState
 from swarm.presence import Presence
+from swarm.util.durations import SECOND
 
 
 class Shifted:

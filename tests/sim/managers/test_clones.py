@@ -13,10 +13,10 @@ from support.managers.loop import VirtualLoop
 from manager.clock import Clock
 from manager.dispatcher.clones import MAX_DUPLICATES
 from manager.dispatcher.dispatcher import Dispatcher
-from manager.dispatcher.sessions import SECOND
 from manager.store import Store
 from swarm.errors import BusyError, SwarmError
 from swarm.model import Cluster, Node, NodeDescription, NodeState
+from swarm.util.durations import SECOND
 from swarmctl.diagnose.cluster import judge_cluster
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 

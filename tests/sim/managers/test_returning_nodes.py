@@ -18,7 +18,7 @@ from support.managers.loop import VirtualLoop
 
 from manager.clock import Clock
 from manager.dispatcher.dispatcher import Dispatcher
-from manager.dispatcher.sessions import RECONNECT_PERIODS, SECOND
+from manager.dispatcher.sessions import RECONNECT_PERIODS
 from manager.store import Store, Transaction
 from swarm.errors import BusyError, SwarmError
 from swarm.model import (
@@ -31,6 +31,7 @@ from swarm.model import (
     TaskState,
     TaskStatus,
 )
+from swarm.util.durations import SECOND
 
 NODES: Final = 1000
 PATIENCE: Final = 5.0

@@ -14,10 +14,10 @@ import signal
 import stat
 from datetime import UTC, datetime
 
-from agent.engines.detect import TASK_LABEL
 from support.control_plane.containers import NEVER, Container
 from support.control_plane.hosts import Responsiveness, Thread, call_in
 from support.managers.cluster import EPOCH_NS
+from swarm.contract import TASK_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import SwarmError, UnavailableError
 

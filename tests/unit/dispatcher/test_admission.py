@@ -13,7 +13,6 @@ from manager.dispatcher.admission import (
     MANY_NODES,
     MAX_WAIT,
     RETRY_SECONDS,
-    SECOND,
     Admission,
     TermEndedError,
     return_pause,
@@ -24,6 +23,7 @@ from manager.store import Store
 from swarm.errors import BusyError
 from swarm.model import NodeDescription
 from swarm.timing import STREAM_LEADER_WAIT
+from swarm.util.durations import SECOND
 
 
 class Clock:

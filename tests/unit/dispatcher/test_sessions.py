@@ -17,12 +17,12 @@ from manager.dispatcher.sessions import (
     RATE_LIMIT,
     RATE_WINDOW,
     RECONNECT_PERIODS,
-    SECOND,
     Sessions,
     heartbeat_period,
 )
 from swarm.errors import InvalidArgumentError, NotFoundError, UnavailableError
 from swarm.presence import Presence, Signal
+from swarm.util.durations import SECOND
 
 
 def table(seed: int = 7, period: int = 5 * SECOND) -> Sessions:

@@ -9,12 +9,12 @@ from support.docker.docker_files import network, service, state_of, task
 
 from manager.migrate.convert import convert
 from swarm.api.docker.swarmkit import types_pb2
+from swarm.contract import TASK_LABEL
 from swarm.docker.network_choice import NetworkChoice, has_net_admin
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.settings.bridging import asks_for_bridge
 from swarm.settings.network_options import is_bridged
 from swarmctl.migrate import bridging
-from swarmctl.migrate.inventory import TASK_LABEL
 from swarmctl.migrate.journal import Journal, Plan, Record
 
 L2 = "overswarm.l2"

@@ -7,11 +7,11 @@ from dataclasses import replace
 from agent.keeper.orders import Briefing, StopOrders, StoppableTask
 from manager.clock import Clock
 from manager.dispatcher.dispatcher import Dispatcher
-from manager.dispatcher.sessions import SECOND
 from support.managers.scheduling.queries import deploy, running
 from swarm.contract import RESTART_NOTICE
 from swarm.model import KeeperContact, NodeAvailability, NodeState, TaskState
 from swarm.settings.stop_grace import stop_grace_of
+from swarm.util.durations import SECOND
 
 KEY = bytes(range(32))
 

@@ -18,7 +18,6 @@ from swarm.model import (
 from swarm.specs import container_of
 
 MS = 1_000_000
-SECOND = 1000 * MS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
