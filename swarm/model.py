@@ -251,7 +251,7 @@ class NodeDescription:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeLease:
-    """The time for which the managers wait for a stopped daemon.
+    """A stop lease: the time for which the managers wait for a stopped daemon.
 
     A node that is down has one for as long as its keeper answers and its tasks may still run.
 

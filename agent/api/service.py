@@ -151,7 +151,7 @@ class LocalService:
     async def PreferAddresses(
         self, request: local_pb2.PreferAddressesRequest, _: Context
     ) -> local_pb2.PreferAddressesResponse:
-        self._member.networks().leases.prefer(request.network_id, tuple(request.addresses))
+        self._member.networks().reservations.prefer(request.network_id, tuple(request.addresses))
         return local_pb2.PreferAddressesResponse()
 
     async def Leave(self, request: local_pb2.LeaveRequest, _: Context) -> local_pb2.LeaveResponse:

@@ -66,7 +66,7 @@ Engines before Docker 28 create the namespace after ``Join``. The interval grows
 starting containers. It must stay short, because DNS has to be ready before the command runs.
 """
 
-LEASE_SECONDS: Final = 60.0
+RESERVATION_SECONDS: Final = 60.0
 """Seconds for which an address stays reserved between ``RequestAddress`` and ``Join``.
 
 An engine that crashes between the two calls never releases the address.
@@ -108,12 +108,12 @@ log = structlog.get_logger(component="engines")
 
 
 @dataclass(slots=True, kw_only=True)
-class _Lease:
-    """Addresses that dockerd has requested for one endpoint.
+class _PendingEndpoint:
+    """An endpoint whose addresses dockerd has requested, and which has not joined yet.
 
     Attributes:
-        id: empty for a task, which has its addresses already.
-        networks: the instance that granted the lease.
+        id: the reservation's ID. It is empty for a task, which has its addresses already.
+        networks: the instance that holds the reservation.
         endpoint_id: empty until dockerd has created the endpoint.
         interface: the interface name that the user has chosen, if any.
         sysctls: the interface's sysctls that the user has set.
@@ -133,7 +133,7 @@ class _Lease:
     is_joining: bool = False
 
     def address(self, version: int) -> str:
-        """Return the leased IPv4 or IPv6 address in CIDR form, or an empty string."""
+        """Return the reserved IPv4 or IPv6 address in CIDR form, or an empty string."""
         for address in self.addresses:
             if parse_interface(address).version == version:
                 return address
@@ -196,7 +196,7 @@ class Driver:
         self._checks_mac = checks_mac
         self._group = group
         self._await_link = await_link
-        self._leases: list[_Lease] = []
+        self._pending: list[_PendingEndpoint] = []
         self._waiting: dict[str, asyncio.Task[None]] = {}
         self._setups: dict[str, _Setup] = {}
         self._mac_changes: dict[str, asyncio.Event] = {}  # set once dockerd is done with the link
@@ -236,81 +236,89 @@ class Driver:
             return {"Address": f"{wanted or subnet[1]}/{subnet.prefixlen}", "Data": {}}
         mac = _text(options, "com.docker.network.endpoint.macaddress").lower()
         try:
-            lease = await self._lease(network_id, subnet.version, wanted, mac)
+            pending = await self._reserve(network_id, subnet.version, wanted, mac)
         except (UnavailableError, DeadlineError):
             self.turned_away.set()
             raise
-        address = lease.address(subnet.version)
+        address = pending.address(subnet.version)
         if not address:
-            self._drop(lease)
+            self._drop(pending)
             raise NotFoundError(f"the network has no IPv{subnet.version} addresses")
         return {"Address": address, "Data": {}}
 
-    async def _lease(self, network_id: str, version: int, wanted: str, mac: str) -> _Lease:
-        """Find or create the address lease for a ``RequestAddress`` call.
+    async def _reserve(
+        self, network_id: str, version: int, wanted: str, mac: str
+    ) -> _PendingEndpoint:
+        """Find or create the pending endpoint for a ``RequestAddress`` call.
 
-        One lease covers both IP versions, although dockerd requests each separately.
+        One reservation covers both IP versions, although dockerd requests each separately.
         """
         networks = await self._gate.require()
-        lease = self._find_lease(
+        pending = self._find_pending(
             lambda held: mac != "" and (held.network_id, held.mac) == (network_id, mac)
         )
         task = None
-        if lease is not None:
-            address = lease.address(version)
-            if lease.task or (address and wanted in {"", address.partition("/")[0]}):
-                return lease
+        if pending is not None:
+            address = pending.address(version)
+            if pending.task or (address and wanted in {"", address.partition("/")[0]}):
+                return pending
             # dockerd has the other address already, so that one has to stay.
             other_version = 6 if version == 4 else 4
-            other = lease.address(other_version).partition("/")[0]
-            self._leases.remove(lease)
+            other = pending.address(other_version).partition("/")[0]
+            self._pending.remove(pending)
             both = tuple(filter(None, (other, wanted)))
-            lease_id, addresses = await networks.leases.replace(lease.id, network_id, both)
+            reservation_id, addresses = await networks.reservations.replace(
+                pending.id, network_id, both
+            )
         elif (task := _unconnected_task(networks, network_id, wanted)) is not None:
-            lease_id, addresses = "", task.addresses
+            reservation_id, addresses = "", task.addresses
         else:
             fixed = (wanted,) if wanted else ()
-            lease_id, addresses = await networks.leases.obtain(network_id, fixed)
-        lease = _Lease(
-            id=lease_id,
+            reservation_id, addresses = await networks.reservations.obtain(network_id, fixed)
+        pending = _PendingEndpoint(
+            id=reservation_id,
             networks=networks,
             task=task,
             network_id=network_id,
             mac=mac,
             addresses=addresses,
         )
-        self._leases.append(lease)
-        asyncio.get_running_loop().call_later(LEASE_SECONDS, self._expire, lease)
-        return lease
+        self._pending.append(pending)
+        asyncio.get_running_loop().call_later(RESERVATION_SECONDS, self._expire, pending)
+        return pending
 
     async def _release_address(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         network_id, subnet = _pool(request)
         ip = _text(request, "Address").partition("/")[0]
 
-        def has_address(lease: _Lease) -> bool:
-            if lease.network_id != network_id:
+        def has_address(pending: _PendingEndpoint) -> bool:
+            if pending.network_id != network_id:
                 return False
-            return lease.address(subnet.version).partition("/")[0] == ip
+            return pending.address(subnet.version).partition("/")[0] == ip
 
-        lease = self._find_lease(has_address)
-        if lease is not None:
-            self._drop(lease)
+        pending = self._find_pending(has_address)
+        if pending is not None:
+            self._drop(pending)
         return {}
 
-    def _find_lease(self, condition: Callable[[_Lease], bool]) -> _Lease | None:
-        # Leases become invalid when the Networks instance that granted them stops.
-        self._leases = [lease for lease in self._leases if lease.networks is self._gate.current]
-        return next((lease for lease in self._leases if condition(lease)), None)
+    def _find_pending(
+        self, condition: Callable[[_PendingEndpoint], bool]
+    ) -> _PendingEndpoint | None:
+        # A reservation ends when the Networks instance that holds it stops.
+        self._pending = [
+            pending for pending in self._pending if pending.networks is self._gate.current
+        ]
+        return next((pending for pending in self._pending if condition(pending)), None)
 
-    def _expire(self, lease: _Lease) -> None:
-        if self._find_lease(lambda held: held is lease) and not lease.is_joining:
-            log.warning("lease.expired", addresses=lease.addresses)
-            self._drop(lease)
+    def _expire(self, pending: _PendingEndpoint) -> None:
+        if self._find_pending(lambda held: held is pending) and not pending.is_joining:
+            log.warning("reservation.expired", addresses=pending.addresses)
+            self._drop(pending)
             self.turned_away.set()  # its container may have been refused that address since
 
-    def _drop(self, lease: _Lease) -> None:
-        self._leases.remove(lease)
-        lease.networks.leases.release(lease.id)
+    def _drop(self, pending: _PendingEndpoint) -> None:
+        self._pending.remove(pending)
+        pending.networks.reservations.release(pending.id)
 
     # -- endpoints -----------------------------------------------------------------------------
 
@@ -318,36 +326,39 @@ class Driver:
         interface = request.get("Interface") or {}
         mac = _text(interface, "MacAddress").lower()
         addresses = {_text(interface, key) for key in ("Address", "AddressIPv6")} - {""}
-        lease = self._find_lease(
+        pending = self._find_pending(
             lambda held: addresses <= set(held.addresses) and mac in {"", held.mac}
         )
-        if lease is None or not addresses:
-            raise self._lease_lost()
-        if lease.task and _text(request.get("Options") or {}, TASK_OPTION) != lease.task.task_id:
-            raise PermissionDeniedError(f"the address belongs to task {lease.task.task_id}")
-        lease.endpoint_id = _text(request, "EndpointID")
-        lease.interface = _text(request.get("Options") or {}, NAME_OPTION)
-        lease.sysctls = sysctl_names((request.get("Options") or {}).get(SYSCTLS_OPTION))
-        lease.derives_mac = _text(request.get("Options") or {}, DERIVED_MAC_OPTION) == "true"
-        return {"Interface": {} if mac else {"MacAddress": lease.mac}}
+        if pending is None or not addresses:
+            raise self._reservation_lost()
+        if (
+            pending.task
+            and _text(request.get("Options") or {}, TASK_OPTION) != pending.task.task_id
+        ):
+            raise PermissionDeniedError(f"the address belongs to task {pending.task.task_id}")
+        pending.endpoint_id = _text(request, "EndpointID")
+        pending.interface = _text(request.get("Options") or {}, NAME_OPTION)
+        pending.sysctls = sysctl_names((request.get("Options") or {}).get(SYSCTLS_OPTION))
+        pending.derives_mac = _text(request.get("Options") or {}, DERIVED_MAC_OPTION) == "true"
+        return {"Interface": {} if mac else {"MacAddress": pending.mac}}
 
     async def _join(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         endpoint_id = _text(request, "EndpointID")
         docker_network = _text(request, "NetworkID")
-        lease = self._find_lease(lambda held: held.endpoint_id == endpoint_id)
-        if lease is None:
-            raise self._lease_lost()
-        lease.is_joining = True
+        pending = self._find_pending(lambda held: held.endpoint_id == endpoint_id)
+        if pending is None:
+            raise self._reservation_lost()
+        pending.is_joining = True
         netns = str(below(self.root, _text(request, "SandboxKey")))
-        networks = lease.networks
-        task = lease.task
+        networks = pending.networks
+        task = pending.task
         interface = INTERFACE_PREFIX + endpoint_id[:SHORT_ID]
         if task is None:
             container_id, name, labels = await self._container(
-                lease, netns, docker_network, endpoint_id
+                pending, netns, docker_network, endpoint_id
             )
             wanted = AttachRequest(
-                target=lease.network_id,
+                target=pending.network_id,
                 container_id=container_id,
                 container_name=name or endpoint_id[:SHORT_ID],
                 netns=netns,
@@ -365,26 +376,26 @@ class Driver:
             wanted,
             netns=netns,
             interface=interface,
-            mac="" if lease.derives_mac else lease.mac,
+            mac="" if pending.derives_mac else pending.mac,
             owner=NetnsOwner.DOCKER,
             upstreams=upstreams,
             endpoint_id=endpoint_id,
         )
         if task is None:
-            attachment = await networks.attach_leased(wanted, lease.id)
+            attachment = await networks.attach_reserved(wanted, pending.id)
         else:
             attachment = await networks.attach_task(wanted, task.task_id, task.assigned)
-        self._leases = [held for held in self._leases if held is not lease]
-        if lease.sysctls:
-            await networks.change(endpoint_id, user_sysctls=lease.sysctls)
-        if lease.derives_mac and attachment.mac != lease.mac and self._checks_mac():
+        self._pending = [held for held in self._pending if held is not pending]
+        if pending.sysctls:
+            await networks.change(endpoint_id, user_sysctls=pending.sysctls)
+        if pending.derives_mac and attachment.mac != pending.mac and self._checks_mac():
             self._mac_changes[endpoint_id] = asyncio.Event()
-        self.await_interface(networks, docker_network, attachment, lease.mac)
+        self.await_interface(networks, docker_network, attachment, pending.mac)
         # With DstName, Docker 29.8 would also apply a name that is taken or reserved.
-        names = {"SrcName": interface, "DstPrefix": name_prefix(lease.interface, endpoint_id)}
+        names = {"SrcName": interface, "DstPrefix": name_prefix(pending.interface, endpoint_id)}
         # On a bridged network, the command may begin by rearranging the interface.
-        if lease.interface or networks.local.by_id[attachment.network_id].overlay.l2:
-            self._setups[endpoint_id] = _Setup(lease.interface, netns)
+        if pending.interface or networks.local.by_id[attachment.network_id].overlay.l2:
+            self._setups[endpoint_id] = _Setup(pending.interface, netns)
         answer = {"InterfaceName": names, "StaticRoutes": []}
         expected = networks.expected.of_container(wanted.container_id)
         own_gateway = any(endpoint.request.outbound for endpoint in expected)
@@ -420,22 +431,22 @@ class Driver:
                 containers = self.root / (await self._data_root()).lstrip("/") / "containers"
                 await on_disk(edit, containers, attachment.container_id, str(ip))
 
-    def _lease_lost(self) -> SwarmError:
+    def _reservation_lost(self) -> SwarmError:
         self.turned_away.set()
         return NotFoundError("the container's address is no longer reserved: start it again")
 
     async def _container(
-        self, lease: _Lease, netns: str, docker_network: str, endpoint_id: str
+        self, pending: _PendingEndpoint, netns: str, docker_network: str, endpoint_id: str
     ) -> tuple[str, str, Mapping[str, str] | None]:
         """Return the ID, name and labels of the container that owns a network namespace.
 
         All endpoints of a container share these values.
         """
-        for attachment in lease.networks.attachments():
+        for attachment in pending.networks.attachments():
             if attachment.owner is NetnsOwner.DOCKER and attachment.netns == netns:
                 return attachment.container_id, attachment.container_name, attachment.labels
         # Under a policy, a container without name and labels has no rights until they are known.
-        network = lease.networks.leases[lease.id].networks[0].network
+        network = pending.networks.reservations[pending.id].networks[0].network
         is_open = policy.mode_of(network.spec.annotations.labels) is policy.Mode.OPEN
         for _ in range(1 if is_open else POLICY_ATTEMPTS):
             container = await self._joining(docker_network, endpoint_id)

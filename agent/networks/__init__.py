@@ -32,10 +32,10 @@ gossip records, and ``operations`` shields changes from a client's disconnection
 the holders of floating addresses and gateway prefixes. ``route_updater`` watches the containers'
 addresses and applies that choice.
 
-For container engines, ``gate`` provides the networks while they are running, ``leases`` holds
-addresses that have no endpoint yet, and ``expected`` holds the endpoints of tasks that are about to
-start. ``service_names`` adds services without tasks to the name table, and ``saved_names`` builds
-that table without an agent.
+For container engines, ``gate`` provides the networks while they are running, ``reservations``
+holds addresses that have no endpoint yet, and ``expected`` holds the endpoints of tasks that are
+about to start. ``service_names`` adds services without tasks to the name table, and ``saved_names``
+builds that table without an agent.
 """
 
 from agent.networks.attachment import Attachment, AttachRequest, NetnsOwner, ServiceConfig, Stage

@@ -73,10 +73,10 @@ class ManagerEvents:
 
     async def _check_task(self, task: Task) -> None:
         """Release an unused attachment, or detach its endpoint if the task must stop."""
-        if task in self._networks.leases:
+        if task in self._networks.reservations:
             return
         container_id = "" if task.spec.attachment is None else task.spec.attachment.container_id
-        # The id of an engine's container differs from that of its lease.
+        # The id of an engine's container differs from that of its reservation.
         container_id = self._networks.task_container(task.id) or container_id
         async with self._networks.lock(container_id):  # an attach may be about to use it
             for attachment in self._networks.attachments(container_id):

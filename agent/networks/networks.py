@@ -33,10 +33,10 @@ from agent.networks.attachment import (
 )
 from agent.networks.container_dns import ContainerDns
 from agent.networks.expected import INGRESS_INTERFACE, ExpectedEndpoints
-from agent.networks.leases import Leases
 from agent.networks.local import LocalNetworks
 from agent.networks.network import LocalNetwork
 from agent.networks.operations import Operations
+from agent.networks.reservations import Reservations
 from agent.policy import HOST
 from agent.ports.allowlist_filter import ClientFilter
 from agent.ports.hostports import HostPort, HostPorts
@@ -101,7 +101,7 @@ class Networks:
         self._dns = dns
         self.dns = dns.service
         self._operations = operations
-        self.leases = Leases(allocations)
+        self.reservations = Reservations(allocations)
         self.expected = ExpectedEndpoints()
         self.changes = Changes()
         self.unconfirmed: set[str] = set()
@@ -170,17 +170,18 @@ class Networks:
             return attachment
 
     @_operation
-    async def attach_leased(self, request: AttachRequest, lease_id: str) -> Attachment:
-        """Connect an engine's container, using the addresses of an existing lease.
+    async def attach_reserved(self, request: AttachRequest, reservation_id: str) -> Attachment:
+        """Connect an engine's container, using the addresses of an existing reservation.
 
         Raises:
-            SwarmError: see :meth:`attach`; the lease stays.
+            SwarmError: see :meth:`attach`; the reservation stays.
         """
         async with self.lock(request.container_id):
             self.check_attach(request)
-            task = self.leases[lease_id]
+            task = self.reservations[reservation_id]
             attachment = await self._connect(request, task.id, task.networks[0])
-            self.leases.end(lease_id)  # not earlier, or the manager's next event would release it
+            # Ending it earlier would let the manager's next event release the addresses.
+            self.reservations.end(reservation_id)
             self._allocations.report(task.id, TaskState.RUNNING, request.container_id)
             return attachment
 

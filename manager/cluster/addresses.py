@@ -213,7 +213,7 @@ def _take_requested(
         if address in pool:
             if int(address) in pool.holders:
                 raise address_in_use(tx, network, address)
-            tx.lease(pool, int(address), in_order=False)
+            tx.take_address(pool, int(address), in_order=False)
             return pool.text(int(address))
     subnets = ", ".join(str(pool.subnet) for pool in pools) or f"no IPv{address.version} subnet"
     raise InvalidArgumentError(f"address {address} is not in network {name} ({subnets})")
@@ -224,7 +224,7 @@ def _take_next(tx: Transaction, pools: Iterable[AddressPool]) -> str:
     for pool in pools:
         number = pool.next_free(tx.now, partial(tx.services.reserves, pool.subnet.version))
         if number is not None:
-            tx.lease(pool, number, in_order=True)
+            tx.take_address(pool, number, in_order=True)
             return pool.text(number)
     return ""
 

@@ -40,9 +40,9 @@ def acquire_lease(
     if not tx.has_used_leases:
         require_feature(tx.nodes.managers(), Feature.SCHEDULER_LEASES, "a scheduler's lease")
     delete_ended_leases(tx)
-    if tx.leases.find(name) is not None:
+    if tx.scheduler_leases.find(name) is not None:
         return
-    if len(tx.leases) >= MAX_LEASES:
+    if len(tx.scheduler_leases) >= MAX_LEASES:
         raise ExhaustedError(f"schedulers already hold {MAX_LEASES} leases; release one first")
     tx.create(
         StoredLease(
@@ -58,7 +58,7 @@ def acquire_lease(
 
 def require_lease(tx: Transaction, lease: Lease) -> StoredLease:
     """Return the stored lease, or raise LeaseLostError if ``lease`` has ended."""
-    stored = tx.leases.find(lease.name)
+    stored = tx.scheduler_leases.find(lease.name)
     if stored is None or stored.token != lease.token or _has_ended(tx, stored):
         raise LeaseLostError(
             f"the lease on {lease.name} has expired or was released; "
@@ -74,13 +74,13 @@ def renew_lease(tx: Transaction, lease: Lease) -> None:
 
 def release_lease(tx: Transaction, lease: Lease) -> None:
     """Delete a lease, unless it is gone or has another holder."""
-    stored = tx.leases.find(lease.name)
+    stored = tx.scheduler_leases.find(lease.name)
     if stored is not None and stored.token == lease.token:
         tx.delete(stored)
 
 
 def delete_ended_leases(tx: Transaction) -> None:
-    for stored in tx.leases.all():
+    for stored in tx.scheduler_leases.all():
         if _has_ended(tx, stored):
             tx.delete(stored)
 

@@ -189,7 +189,7 @@ class Dispatcher:
         self._sessions = Sessions(rng)
         self._clones = Clones()
         self._keepers = Keepers(store, self._sessions, clock, rng)
-        self._leases = StopLeases(store, self._sessions, clock, self._keepers.is_silent)
+        self._stop_leases = StopLeases(store, self._sessions, clock, self._keepers.is_silent)
         self._admission = Admission(clock.monotonic, rng)
         self._streams: dict[str, _Streams] = {}
         self._all_changed = asyncio.Event()
@@ -207,7 +207,9 @@ class Dispatcher:
         self._sessions = Sessions(self._rng)
         self._clones = Clones()
         self._keepers = Keepers(self._store, self._sessions, self._clock, self._rng)
-        self._leases = StopLeases(self._store, self._sessions, self._clock, self._keepers.is_silent)
+        self._stop_leases = StopLeases(
+            self._store, self._sessions, self._clock, self._keepers.is_silent
+        )
         self._expired = {}
         self._engine_keys = {}  # another leader may have sent newer ones
         self._unconfirmed_services = unconfirmed_services(self._store.view)
@@ -331,9 +333,9 @@ class Dispatcher:
                 session_id = ""  # a host left at the old address must not share the session
             streams = self._open_streams(node_id, session_id, description, signal)
             self._keepers.forget(node_id)
-            self._leases.forget(node_id)
+            self._stop_leases.forget(node_id)
             if signal is Signal.STOP:
-                lease = self._leases.grant(node_id, wanted_lease)
+                lease = self._stop_leases.grant(node_id, wanted_lease)
             self._clones.opened(node_id, address, streams.session_id, self._overdue_at())
             streams.keys = streams.older_keys = self._engine_keys.get(node_id, ())
             try:
@@ -604,7 +606,7 @@ class Dispatcher:
             case Node(id=node_id) if change.new is None:
                 self._apply_heartbeat_period()
                 self._sessions.forget(node_id)
-                self._leases.forget(node_id)
+                self._stop_leases.forget(node_id)
                 self._clones.forget(node_id)
                 self._expired.pop(node_id, None)
                 self._engine_keys.pop(node_id, None)
@@ -646,7 +648,7 @@ class Dispatcher:
         for node in self._store.view.nodes.all():
             presence = presence_of(node)
             self._sessions.expect(node.id, self._now(), presence)
-            self._leases.take_over(node)
+            self._stop_leases.take_over(node)
             self._keepers.take_over(node)
             if MEANINGS[presence].runs_tasks:
                 self._clones.restore(node.id, node.status.addr, node.status.message, self._now())
@@ -671,7 +673,7 @@ class Dispatcher:
             self._clones.expire(self._now())
             try:
                 await self._store_expired()
-                await self._leases.review()
+                await self._stop_leases.review()
                 await self._keepers.review()
                 await self._store_clones()
             except InvariantError:
@@ -688,7 +690,7 @@ class Dispatcher:
             self._close(node_id, NotFoundError(f"node {node_id}: heartbeat failure"))
             if presence is Presence.STOPPED:
                 elapsed = MISSED_HEARTBEATS * self._sessions.period
-                self._leases.grant(node_id, wanted_lease(node_id), elapsed)
+                self._stop_leases.grant(node_id, wanted_lease(node_id), elapsed)
             else:
                 self._expired[node_id] = presence
             if not MEANINGS[presence].runs_tasks:
@@ -731,14 +733,14 @@ class Dispatcher:
             elif presence is not Presence.AWAITED:
                 log.warning("node.down", node=node_id)
             if self._expired.pop(node_id, None) is Presence.DOWN:
-                self._leases.forget(node_id)
+                self._stop_leases.forget(node_id)
 
     def _status_message(self, node_id: str, presence: Presence) -> str:
         if presence is Presence.AWAITED:
             return "waiting for the node after a change of leader"
         if presence is Presence.CUT_OFF:
             return MASS_LOSS
-        if reason := self._leases.why_ended(node_id):
+        if reason := self._stop_leases.why_ended(node_id):
             return f"{HEARTBEAT_FAILURE}: its daemon is stopped or locked, and {reason}"
         return HEARTBEAT_FAILURE
 

@@ -241,7 +241,7 @@ class Scheduler:
             client_id=caller.node_id,
             duration=request.duration_ns,
         )
-        stored = (await self._client.write(caller, acquire)).leases.find(name)
+        stored = (await self._client.write(caller, acquire)).scheduler_leases.find(name)
         if stored is None or stored.token != token:
             return pb.AcquireLeaseResponse(holder=stored.holder if stored else "")
         lease = pb.Lease(name=name, token=token, version=stored.meta.version.index)

@@ -25,7 +25,7 @@ Other hosts' neighbour caches may still point to the old owner. An address in it
 *resting*.
 """
 
-LEASE = "an allocation in progress"
+IN_PROGRESS = "an allocation in progress"
 """Placeholder owner of an address that a transaction has reserved but not yet written."""
 
 
@@ -253,11 +253,11 @@ class AddressPool:
         return next(filterfalse(is_reserved, candidates), None)
 
     def take(self, number: int, holder: str, undo: UndoLog, *, in_order: bool) -> None:
-        """Assign a free or leased address to ``holder``.
+        """Assign an address to ``holder`` that is free or ``IN_PROGRESS``.
 
         With ``in_order``, sequential allocation continues after this address.
         """
-        if self.holders.get(number) == LEASE:
+        if self.holders.get(number) == IN_PROGRESS:
             undo.put(self.holders, number, holder)
             return
         if number in self._freed_at:

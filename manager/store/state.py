@@ -7,16 +7,16 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
-from manager.store.addresses import LEASE, AddressPool, Subnets
+from manager.store.addresses import IN_PROGRESS, AddressPool, Subnets
 from manager.store.claims import Claims, UniqueKey, claims_of, vnis_of
 from manager.store.log_format import FORMAT
 from manager.store.tables import (
     ClusterTable,
     ConfigTable,
-    LeaseTable,
     NetworkTable,
     NodeTable,
     ObjectTable,
+    SchedulerLeaseTable,
     SecretTable,
     ServiceTable,
     StoredLease,
@@ -72,7 +72,7 @@ class StoreState:
         self.tasks = TaskTable()
         self.secrets = SecretTable()
         self.configs = ConfigTable()
-        self.leases = LeaseTable()
+        self.scheduler_leases = SchedulerLeaseTable()
         self.tables: dict[TableId, ObjectTable[Any]] = {
             table.id: table
             for table in (
@@ -83,7 +83,7 @@ class StoreState:
                 self.tasks,
                 self.secrets,
                 self.configs,
-                self.leases,
+                self.scheduler_leases,
             )
         }
         self.pools: dict[str, tuple[AddressPool, ...]] = {}
@@ -217,7 +217,7 @@ class StoreState:
         for network_id, version, number in sorted(after.addresses - before.addresses):
             pool = self._pool_of(network_id, version, number)
             holder = pool.holders.get(number)
-            if holder is not None and holder != LEASE:
+            if holder is not None and holder != IN_PROGRESS:
                 raise ConflictError(
                     f"address {pool.address(number)} on network {self._network_name(network_id)}"
                     f" is in use by {holder}"

@@ -38,7 +38,7 @@ from swarm.util.lookup import lookup
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredLease:
-    """An external scheduler's lease on its name. ``store.proto`` describes the fields."""
+    """A scheduler lease, as the store keeps it. ``store.proto`` describes the fields."""
 
     id: str = ""
     meta: Meta = field(default_factory=Meta)
@@ -412,7 +412,7 @@ class ConfigTable(FileTable[Config]):
         return iter([("retired",)]) if item.retired else super()._keys(item)
 
 
-class LeaseTable(ObjectTable[StoredLease]):
+class SchedulerLeaseTable(ObjectTable[StoredLease]):
     """The table of external schedulers' leases, which may include expired ones."""
 
     id = TableId.LEASE

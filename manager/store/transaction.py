@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeVar
 
-from manager.store.addresses import LEASE, AddressPool
+from manager.store.addresses import IN_PROGRESS, AddressPool
 from manager.store.claims import UniqueKey
 from manager.store.log_format import (
     ALLOWLISTS_FORMAT,
@@ -52,7 +52,7 @@ class View:
     """Read-only access to the store's objects and the resources allocated to them.
 
     Attributes:
-        clusters, nodes, networks, services, tasks, secrets, configs, leases: the tables.
+        clusters, nodes, networks, services, tasks, secrets, configs, scheduler_leases: the tables.
         subnets: the subnets of all networks.
     """
 
@@ -65,7 +65,7 @@ class View:
         self.tasks = state.tasks
         self.secrets = state.secrets
         self.configs = state.configs
-        self.leases = state.leases
+        self.scheduler_leases = state.scheduler_leases
         self.subnets = state.subnets
 
     def copy(self) -> View:
@@ -184,7 +184,7 @@ class Transaction(View):
         self._drafts: list[_Draft] = []
         self._items: list[StoreObject] = []
         """The object affected by each pending change. For a deletion, this is the old object."""
-        self._leases: list[tuple[AddressPool, int]] = []
+        self._taken: list[tuple[AddressPool, int]] = []
         self._open = True
         self._format = FORMAT
 
@@ -259,7 +259,7 @@ class Transaction(View):
         self._check_version(table.id, old, expect)
         self._change(StoreAction.DELETE, table.id, old, None)
 
-    def lease(self, pool: AddressPool, number: int, *, in_order: bool) -> None:
+    def take_address(self, pool: AddressPool, number: int, *, in_order: bool) -> None:
         """Reserve a free address for an object that this transaction will write.
 
         Args:
@@ -275,8 +275,8 @@ class Transaction(View):
         holder = pool.holders.get(number)
         if holder is not None:
             raise ConflictError(f"address {pool.address(number)} is in use by {holder}")
-        pool.take(number, LEASE, self._undo, in_order=in_order)
-        self._leases.append((pool, number))
+        pool.take(number, IN_PROGRESS, self._undo, in_order=in_order)
+        self._taken.append((pool, number))
 
     def use_features(
         self, *, scheduling: bool = False, allowlists: bool = False, port_ranges: bool = False
@@ -298,14 +298,14 @@ class Transaction(View):
         """Create a savepoint: if the block raises, only the block's own changes are undone."""
         undo_count = len(self._undo)
         draft_count = len(self._drafts)
-        lease_count = len(self._leases)
+        taken_count = len(self._taken)
         try:
             yield
         except BaseException:
             self._undo.undo(undo_count)
             del self._drafts[draft_count:]
             del self._items[draft_count:]
-            del self._leases[lease_count:]
+            del self._taken[taken_count:]
             raise
 
     @property
@@ -332,8 +332,8 @@ class Transaction(View):
         self._check_open()
         self._open = False
         self._batch.format = max(self._batch.format, self._format)
-        for pool, number in self._leases:
-            if pool.holders.get(number) == LEASE:
+        for pool, number in self._taken:
+            if pool.holders.get(number) == IN_PROGRESS:
                 pool.release(number, self.now, self._undo)
         writer = TransactionWriter(transaction_id, request_id, self.now, self._state.networks.get)
         for draft in self._drafts:

@@ -75,7 +75,7 @@ class EventKind(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
-    """The proof that a scheduler holds the lease on its name."""
+    """A scheduler lease: the right of one copy of a scheduler to write under its name."""
 
     name: str
     token: str = field(repr=False)

@@ -61,7 +61,7 @@ IPv6 addresses never get a route to their prefix.
 """
 
 
-class _Lease(NamedTuple):
+class _AddressPair(NamedTuple):
     """The addresses of both ends of an outbound interface, in one IP version."""
 
     address: IPAddress
@@ -95,7 +95,7 @@ class OutboundAccess:
         self.host_routes: tuple[HostRoute, ...] = ()
         # By endpoint and IP version. An interface keeps its addresses, across restarts and changes
         # of the pool.
-        self._leases: dict[str, dict[int, _Lease]] = {}
+        self._pairs: dict[str, dict[int, _AddressPair]] = {}
 
     def attach(self, endpoint: LocalEndpoint) -> None:
         """Give a container outbound access. A failure changes nothing."""
@@ -118,7 +118,7 @@ class OutboundAccess:
         if endpoint is None:
             return
         before = self.objects()
-        leases = self._leases[endpoint_id]
+        pairs = self._pairs[endpoint_id]
         self.forget(endpoint_id)
         try:
             if self.endpoints:
@@ -127,7 +127,7 @@ class OutboundAccess:
                 self._remove()
         except SwarmError:
             self.endpoints[endpoint_id] = endpoint
-            self._leases[endpoint_id] = leases
+            self._pairs[endpoint_id] = pairs
             raise
 
     def _remove(self) -> None:
@@ -140,8 +140,8 @@ class OutboundAccess:
         endpoint = self.endpoints.get(endpoint_id)
         if endpoint is None:
             return ()
-        leases = self._leases[endpoint_id]
-        return tuple(leases[version].address for version in self._versions(endpoint))
+        pairs = self._pairs[endpoint_id]
+        return tuple(pairs[version].address for version in self._versions(endpoint))
 
     def needs(self, subjects: Container[object]) -> bool:
         """Return whether ``subjects`` contains an outbound interface's name or address."""
@@ -155,7 +155,7 @@ class OutboundAccess:
     def recall(self) -> None:
         """Forget all endpoints, and read from the kernel which addresses their interfaces have."""
         self.endpoints.clear()
-        self._leases.clear()
+        self._pairs.clear()
         self.host_routes = self._runner.kernel.routes()
         observed = self._runner.kernel.observe(OUTBOUND, {}).values()
         owners = {}
@@ -173,7 +173,9 @@ class OutboundAccess:
                 gateway = (
                     gateways.get((item.ifname, ip.version)) or self._pool(ip.version)[_GATEWAY]
                 )
-                self._leases.setdefault(owners[item.ifname], {})[ip.version] = _Lease(ip, gateway)
+                self._pairs.setdefault(owners[item.ifname], {})[ip.version] = _AddressPair(
+                    ip, gateway
+                )
 
     def add(self, endpoint: LocalEndpoint) -> None:
         """Allocate outbound addresses for a container, without changing the kernel.
@@ -187,22 +189,22 @@ class OutboundAccess:
             raise ConflictError(
                 f"container {endpoint.container} has outbound access through another network"
             )
-        leases = dict(self._leases.get(endpoint.id, {}))
+        pairs = dict(self._pairs.get(endpoint.id, {}))
         for version in self._versions(endpoint):
-            if version not in leases:
-                leases[version] = self._new_lease(version)
-        self._leases[endpoint.id] = leases
+            if version not in pairs:
+                pairs[version] = self._new_pair(version)
+        self._pairs[endpoint.id] = pairs
         self.endpoints[endpoint.id] = endpoint
 
-    def _new_lease(self, version: int) -> _Lease:
+    def _new_pair(self, version: int) -> _AddressPair:
         pool = self._pool(version)
         used: set[int] = set()
-        for leases in self._leases.values():
-            if lease := leases.get(version):
-                used.update((int(lease.address), int(lease.gateway)))
+        for pairs in self._pairs.values():
+            if pair := pairs.get(version):
+                used.update((int(pair.address), int(pair.gateway)))
         for number in range(int(pool[_GATEWAY]) + 1, int(pool.broadcast_address)):
             if number not in used:
-                return _Lease(pool[number - int(pool.network_address)], pool[_GATEWAY])
+                return _AddressPair(pool[number - int(pool.network_address)], pool[_GATEWAY])
         raise ExhaustedError(
             f"all outbound addresses in {pool} are in use: "
             "start the daemon with a larger --outbound-pool"
@@ -211,12 +213,12 @@ class OutboundAccess:
     def forget(self, endpoint_id: str) -> None:
         """Forget an endpoint, without changing the kernel."""
         self.endpoints.pop(endpoint_id, None)
-        self._leases.pop(endpoint_id, None)
+        self._pairs.pop(endpoint_id, None)
 
     def repair(self) -> CheckResult:
         """Check and repair all outbound interfaces and their nftables table."""
-        for endpoint_id in self._leases.keys() - self.endpoints.keys():
-            del self._leases[endpoint_id]
+        for endpoint_id in self._pairs.keys() - self.endpoints.keys():
+            del self._pairs[endpoint_id]
         self._move_gateways()
         kernel = self._runner.kernel
         wanted = self.objects()
@@ -254,11 +256,11 @@ class OutboundAccess:
     def _move_gateways(self) -> None:
         """Replace gateway addresses that now shadow part of one of the host's routes."""
         gateway = self._pool(4)[_GATEWAY]
-        former = {leases[4].gateway for leases in self._leases.values() if 4 in leases} - {gateway}
+        former = {pairs[4].gateway for pairs in self._pairs.values() if 4 in pairs} - {gateway}
         hiding = {ip for ip in former if any(ip in route.target for route in self.host_routes)}
-        for leases in self._leases.values():
-            if 4 in leases and leases[4].gateway in hiding:
-                leases[4] = leases[4]._replace(gateway=gateway)
+        for pairs in self._pairs.values():
+            if 4 in pairs and pairs[4].gateway in hiding:
+                pairs[4] = pairs[4]._replace(gateway=gateway)
 
     def _pool(self, version: int) -> IPNetwork:
         if version == 6:
@@ -294,7 +296,7 @@ class OutboundAccess:
         addresses = self.addresses(endpoint.id)
         routes: set[tuple[IPNetwork, IPAddress]] = set()
         for ip in addresses:
-            gateway = self._leases[endpoint.id][ip.version].gateway
+            gateway = self._pairs[endpoint.id][ip.version].gateway
             next_hop = gateway if ip.version == 4 else names.ROUTER_LINK_LOCAL.ip
             routes.add((_DEFAULT_ROUTE[ip.version], next_hop))
             yield Address(ifname=name, address=ipaddress.ip_interface(gateway))

@@ -209,7 +209,7 @@ async def test_addresses_of_a_container_that_did_not_start_are_released(world: S
 
 
 async def test_an_address_is_released_if_the_engine_crashes_before_it_joins(world, monkeypatch):
-    monkeypatch.setattr(module, "LEASE_SECONDS", 0)
+    monkeypatch.setattr(module, "RESERVATION_SECONDS", 0)
     async with engine(world) as dockerd:
         await dockerd.request_address()
         await until(lambda: ("release", "task2") in world.log)

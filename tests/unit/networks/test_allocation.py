@@ -102,7 +102,7 @@ async def test_an_attach_survives_the_end_of_the_session(
     session.attach_network = first
     async with world.start() as networks:
         if leased:
-            task_id, found = await networks.leases.obtain(
+            task_id, found = await networks.reservations.obtain(
                 network().id, (address,) if address else ()
             )
         else:

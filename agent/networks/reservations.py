@@ -14,8 +14,8 @@ RELEASE_SECONDS: Final = 5.0
 """Maximum time to wait for a preferred address to be released, in seconds."""
 
 
-class Leases:
-    """Allocated addresses without an endpoint. After a restart of the agent, they are released."""
+class Reservations:
+    """Allocated addresses without an endpoint. A restart of the agent releases them."""
 
     def __init__(self, allocations: Allocations) -> None:
         self._allocations = allocations
@@ -29,7 +29,7 @@ class Leases:
         return task.id in self._tasks or name in self._names
 
     def prefer(self, network_id: str, addresses: tuple[str, ...]) -> None:
-        """Set the preferred addresses for the next lease that requests no specific ones."""
+        """Set the preferred addresses for the next reservation that requests no specific ones."""
         self._preferred[network_id] = addresses
 
     async def obtain(
@@ -38,7 +38,7 @@ class Leases:
         """Allocate the given addresses, or any free ones if none are given.
 
         Returns:
-            The id of the lease, and the addresses in CIDR form, IPv4 first.
+            The id of the reservation, and the addresses in CIDR form, IPv4 first.
 
         Raises:
             SwarmError: see :meth:`Allocations.allocate`.
@@ -58,22 +58,22 @@ class Leases:
         return task.id, allocated_addresses(task.networks[0])
 
     async def replace(
-        self, lease_id: str, network_id: str, addresses: tuple[str, ...]
+        self, reservation_id: str, network_id: str, addresses: tuple[str, ...]
     ) -> tuple[str, tuple[str, ...]]:
-        """Release a lease and obtain one for ``addresses``, which may overlap with it."""
-        await self._allocations.release_now(lease_id)
-        self.end(lease_id)
+        """Release a reservation and obtain one for ``addresses``, which may overlap with it."""
+        await self._allocations.release_now(reservation_id)
+        self.end(reservation_id)
         return await self.obtain(network_id, addresses)
 
-    def __getitem__(self, lease_id: str) -> Task:
-        return self._tasks[lease_id]
+    def __getitem__(self, reservation_id: str) -> Task:
+        return self._tasks[reservation_id]
 
-    def end(self, lease_id: str) -> None:
-        """Forget a lease whose addresses were released or taken over by an endpoint."""
-        del self._tasks[lease_id]
+    def end(self, reservation_id: str) -> None:
+        """Forget a reservation whose addresses were released or taken over by an endpoint."""
+        del self._tasks[reservation_id]
 
-    def release(self, lease_id: str) -> None:
-        """Release a lease's addresses, unless an endpoint has taken them over."""
-        if lease_id in self._tasks:
-            self.end(lease_id)
-            self._allocations.release(lease_id)
+    def release(self, reservation_id: str) -> None:
+        """Release a reservation's addresses, unless an endpoint has taken them over."""
+        if reservation_id in self._tasks:
+            self.end(reservation_id)
+            self._allocations.release(reservation_id)
