@@ -14,14 +14,13 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from pathlib import Path
 from typing import Final, Literal
 
-from swarm.contract import MAX_SUBNETS, MAX_VNI
+from swarm.contract import MAX_MTU, MAX_SUBNETS, MAX_VNI
 from swarm.errors import InvalidArgumentError
 from swarm.settings.network_options import NetworkOptions
 from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
 MIN_MTU: Final = 576
 MIN_MTU_IPV6: Final = 1280
-MAX_MTU: Final = 65535
 MAX_KEYS: Final = 3
 """Maximum number of IPsec keys in use at the same time."""
 

@@ -27,8 +27,8 @@ from agent.gossip.status import missing_hosts
 from agent.member.certificate import expiry
 from agent.member.member import Member
 from agent.networks import Attachment, LocalNetwork
-from agent.networks.records import SHORT_ID
 from agent.runtime.runtime import Runtime
+from swarm.contract import SHORT_ID
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, SwarmError
 from swarm.linux import cgroups
 from swarm.release import version
@@ -54,6 +54,7 @@ from swarm.reports.facts import (
     StatusFacts,
 )
 from swarm.reports.problems import Problem, problem_in
+from swarm.util.durations import SECOND
 from swarm.util.ip import IPAddress
 
 MAX_ITEMS: Final = 1000
@@ -271,7 +272,7 @@ class Answers:
             facts,
             advertise_addr=addresses.advertise,
             data_path_addr=addresses.data_path,
-            certificate_expiry=int(expiry(running.credentials).timestamp()) * 1_000_000_000,
+            certificate_expiry=int(expiry(running.credentials).timestamp()) * SECOND,
         )
         if running.dataplane is not None:
             problems = await running.dataplane.preflight() + await self._port_warnings()

@@ -15,7 +15,6 @@ import hashlib
 import ipaddress
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from typing import Final
 
 from agent.dataplane.names import outbound_name
 from agent.dns.records import slot_names
@@ -23,14 +22,12 @@ from agent.endpoints import NetworkMember
 from agent.gossip.records import MAX_LABELS, EndpointRecord, Owner, PeerRecord, RestrictedPorts
 from agent.networks.attachment import Attachment, Exposure, ServiceConfig, Stage, port_config
 from agent.ports.hostports import HostPort
+from swarm.contract import SHORT_ID
 from swarm.errors import InvalidArgumentError
 from swarm.model import PortConfig, PortProtocol, PublishMode
 from swarm.settings import policy
 from swarm.settings.balancing import Balancing
 from swarm.util.ip import IPAddress, IPNetwork, parse_interface
-
-SHORT_ID: Final = 12
-"""Length of the short container id, which is also a DNS name."""
 
 
 def addresses_by_key(attachment: Attachment) -> dict[str, str]:

@@ -15,8 +15,9 @@ from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import JobStatus, ServiceSpec, UpdateState, UpdateStatus, Version
 from swarm.reports.job_health import COMPLETED, is_scheduled, last_success
-from swarm.settings.cron import SECOND, next_time
+from swarm.settings.cron import next_time
 from swarm.settings.label_values import is_on, parse_duration
+from swarm.util.durations import SECOND
 
 MAX_ERROR: Final = 1024
 """Maximum length of the stored error message of a failed run, in characters."""

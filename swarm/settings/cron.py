@@ -8,8 +8,8 @@ from typing import Final
 
 from swarm.contract import SCHEDULE_LABEL, TIMEZONE_LABEL
 from swarm.errors import InvalidArgumentError
+from swarm.util.durations import SECOND
 
-SECOND: Final = 1_000_000_000
 MAX_EXPRESSION: Final = 256
 MAX_ZONE_NAME: Final = 64
 

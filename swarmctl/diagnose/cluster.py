@@ -14,6 +14,7 @@ from swarm.contract import GOSSIP_PORT, MANAGER_PORT
 from swarm.model import NodeState
 from swarm.reports.facts import DiskFacts
 from swarm.reports.problems import Problem
+from swarm.util.durations import DAY, SECOND
 from swarmctl.diagnose.avoidance import judge_avoidance
 from swarmctl.diagnose.check import (
     Check,
@@ -35,8 +36,6 @@ from swarmctl.diagnose.policy_findings import judge_specs
 from swarmctl.diagnose.services import all_is_well, judge_services
 from swarmctl.diagnose.subnets import judge_subnets
 
-SECOND: Final = 1_000_000_000
-DAY: Final = 24 * 3600 * SECOND
 MAX_SKEW: Final = 2 * SECOND
 """Largest clock difference between nodes that causes no warning, in nanoseconds."""
 

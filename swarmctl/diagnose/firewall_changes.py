@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
+from swarm.contract import MESH_DEVICE
 from swarm.linux.firewall import ACCEPT, DROP, RETURN, UNKNOWN, Filter, Packet, Rule, acts_as_policy
 from swarm.reports.mesh import MESH_ADDRESSES
 from swarmctl.diagnose.check import Check, warning
@@ -19,7 +20,6 @@ from swarmctl.diagnose.compat_checks import bypassed_allowlist
 from swarmctl.diagnose.firewall_connections import InboundConnection, Interface
 
 MESH_ADDRESS: Final = str(MESH_ADDRESSES[4])
-MESH_DEVICE: Final = "ovmesh0"
 MESH: Final = Interface(MESH_DEVICE, MESH_ADDRESS)
 OUTBOUND_DEVICES: Final = "gw*"
 """The name pattern of containers' outbound interfaces. It must match ``agent.dataplane.names``."""

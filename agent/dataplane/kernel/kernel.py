@@ -23,12 +23,11 @@ from agent.dataplane.drivers import (
 from agent.dataplane.drivers.host_ipsec import HostPolicy
 from agent.dataplane.kernel import compat_fast_path, executor, features, ipsec_errors, observer
 from agent.dataplane.kernel.path_probe import ProbeDevice
-from agent.dataplane.model import MAX_MTU, DataplaneSettings, VxlanCounters
+from agent.dataplane.model import DataplaneSettings, VxlanCounters
 from agent.dataplane.mtu import ETHERNET_MTU
 from agent.dataplane.names import (
     DEVICE_GROUP,
     HOST_SCOPE,
-    MESH_DEVICE,
     MESH_MARK_TABLE,
     MESH_PEER,
     MULTICAST_TABLE,
@@ -39,6 +38,7 @@ from agent.dataplane.names import (
     outbound_name,
 )
 from agent.dataplane.plan import bridge_rules, multicast
+from agent.dataplane.plan.matches import IP
 from agent.dataplane.plan.objects import (
     ChecksumOffload,
     KernelObject,
@@ -58,6 +58,7 @@ from agent.linux import conntrack, ethtool, privileges
 from agent.linux.netlink import NetlinkError
 from agent.linux.rtnetlink import LOOPBACK, Link, RouteSocket, delete_link_group, loopback_up
 from agent.nft.table import delete_commands
+from swarm.contract import MAX_MTU, MESH_DEVICE
 from swarm.errors import NotFoundError, SwarmError
 from swarm.linux.netns import NetnsDirectory, in_netns, netns_exists, own_netns
 from swarm.linux.nftables import Nftables, NftablesError
@@ -78,7 +79,7 @@ def _multicast_dropped(nft: Nftables) -> int:
     Only the chains with counters are listed, because the sets of receivers can be large.
     """
     tables: dict[str, tuple[str, ...]] = {f"bridge {TABLE}": bridge_rules.COUNTING_CHAINS}
-    for family in multicast.FAMILIES.values():
+    for family in IP.values():
         tables[f"{family} {MULTICAST_TABLE}"] = multicast.COUNTING_CHAINS
     dropped = 0
     for table, chains in tables.items():

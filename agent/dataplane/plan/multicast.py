@@ -25,6 +25,7 @@ from typing import Final
 from agent.dataplane import names
 from agent.dataplane.model import LocalEndpoint, OverlayNetwork
 from agent.dataplane.plan.firewall import build_table
+from agent.dataplane.plan.matches import IP
 from agent.dataplane.plan.objects import (
     FloodEntry,
     KernelObject,
@@ -40,8 +41,6 @@ from swarm.errors import HostError
 from swarm.linux.nftables import Listing
 from swarm.settings.network_options import Scope
 from swarm.util.ip import IPAddress
-
-FAMILIES: Final = {4: "ip", 6: "ip6"}
 
 _UNROLLED: Final = 16
 MAX_RECEIVERS: Final = _UNROLLED**3
@@ -178,7 +177,7 @@ def link_local(mac: str) -> IPv6Address:
 
 def _element(version: int, name: str, value: object, data: str = "") -> SetElement:
     return SetElement(
-        family=FAMILIES[version],
+        family=IP[version],
         table=names.MULTICAST_TABLE,
         set=name,
         value=str(value),
@@ -201,7 +200,7 @@ def _sets(version: int) -> dict[str, str]:
 
 
 def _table(network: OverlayNetwork, version: int) -> PlannedTable:
-    ip = FAMILIES[version]
+    ip = IP[version]
     rate = network.options.rate
     hop = ALL_NODES[version]
     across_nodes = network.options.scope is Scope.SWARM

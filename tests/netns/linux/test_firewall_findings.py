@@ -56,7 +56,6 @@ def findings(ports=()):
 
 
 def test_the_names_are_the_agents():
-    assert firewall_changes.MESH_DEVICE == names.MESH_DEVICE
     assert f"{names.OUTBOUND_PREFIX}*" == firewall_changes.OUTBOUND_DEVICES
 
 
