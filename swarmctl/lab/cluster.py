@@ -319,8 +319,14 @@ class Lab:
             entry = lab.require(host)
             if entry.role == "bare":
                 raise InvalidArgumentError(f"{host} is a host without a daemon")
-            if processes.is_running(entry.pid, entry.started):
+            if entry.pid in processes.find_module(lab, host, "agent"):
                 raise ConflictError(f"the daemon of {host} is already running (pid {entry.pid})")
+            # An exiting process loses its command line before the kernel has closed its files.
+            processes.wait_until(
+                lambda: not processes.is_running(entry.pid, entry.started),
+                seconds=10,
+                what=f"the previous daemon of {host} does not exit",
+            )
             self._start_daemon(lab, host)
             self._wait_for_daemon(lab, host)
 

@@ -99,10 +99,12 @@ def test_a_busy_connection_loses_no_request_when_the_daemon_restarts(hosts):
         before = find_module(hosts.lab.state, FOLLOWER, "swarmctl.engineapi")
         restarting = pool.submit(restart)
         created = 0
-        while not restarting.done():
-            api.call("POST /configs/create", Name=f"restart{created}", Data="YQ==")
-            created += 1
-        restarting.result()
+        try:
+            while not restarting.done():
+                api.call("POST /configs/create", Name=f"restart{created}", Data="YQ==")
+                created += 1
+        finally:
+            restarting.result()  # A failed restart explains a failed request.
         assert len(api.call('GET /configs?filters={"name":["restart"]}')) == created
         assert find_module(hosts.lab.state, FOLLOWER, "swarmctl.engineapi") != before
 
