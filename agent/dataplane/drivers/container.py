@@ -14,6 +14,7 @@ from agent.dataplane.names import MESH_PROTOCOL, OPTIONS_PROTOCOL, ROUTE_PROTOCO
 from agent.dataplane.plan import mesh_task_rules
 from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes
 from agent.linux import privileges
+from agent.linux.empty_namespaces import empty_namespaces
 from agent.linux.netlink import Message, attribute
 from agent.linux.rtnetlink import (
     LOOPBACK,
@@ -68,7 +69,8 @@ def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface |
     """Return the current state of a managed interface, or None if it is missing.
 
     If the namespace's path no longer exists although the port does (its first process has ended,
-    another is still running), the interface cannot be read, and is assumed to be right.
+    another is still running), the interface cannot be read, and is assumed to be right. Nor is
+    there anything to repair if an engine has taken the interface from a container that has ended.
 
     Args:
         wanted: identifies the namespace and the interface.
@@ -77,14 +79,14 @@ def observe(wanted: ContainerInterface, port_index: int) -> ContainerInterface |
     try:
         with in_netns(wanted.netns), RouteSocket() as netlink:
             link = netlink.link(wanted.name)
-            if link is None or link.peer != port_index:
-                return None
-            # If the user has disabled IPv6, that is no fault.
-            possible = wanted if link.ipv6 else wanted.without_ipv6()
-            observed = _read(possible, link, netlink)
+            if link is not None and link.peer == port_index:
+                # If the user has disabled IPv6, that is no fault.
+                possible = wanted if link.ipv6 else wanted.without_ipv6()
+                observed = _read(possible, link, netlink)
+                return wanted if possible.matches(observed) else observed
     except (NotFoundError, InvalidArgumentError):
         return wanted
-    return wanted if possible.matches(observed) else observed
+    return wanted if empty_namespaces([wanted.netns]) else None
 
 
 def _read(wanted: ContainerInterface, link: Link, netlink: RouteSocket) -> ContainerInterface:

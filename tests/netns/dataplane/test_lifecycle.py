@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import subprocess
 from dataclasses import replace
 from pathlib import Path
@@ -103,6 +104,28 @@ def test_reconcile_removes_and_attaches(world: Overlay, network: Any) -> None:
     assert [path.name for path in (one.settings.run_dir / "netns").iterdir()] == [red.id[:12]]
     wanted = WantedState(networks=(red,), endpoints=(old, new))
     assert one.plane.reconcile(wanted).operations == 0
+
+
+def test_an_interface_that_an_engine_takes_from_an_ended_container_is_no_failure(
+    world: Overlay, network: Any, tmp_path: Path
+) -> None:
+    net = network(1)
+    one, _ = world.pair(net, planes=1)
+    container, netns = world.container(), tmp_path / "sandbox"
+    endpoint = world.endpoint(net, container, "10.0.1.2/24")
+    descriptor = os.open(endpoint.netns, os.O_RDONLY)  # It outlives the process, as a mount would.
+    try:
+        netns.symlink_to(f"/proc/{os.getpid()}/fd/{descriptor}")
+        endpoint = replace(endpoint, netns=str(netns))
+        wanted = WantedState(networks=(net,), endpoints=(endpoint,))
+        one.plane.attach(endpoint)
+        container.sh("ip link set eth0 down; ip link set eth0 name taken")
+        (failure,) = one.plane.reconcile(wanted).failed
+        assert failure.text == "the container no longer has an interface eth0"
+        container.kill()
+        eventually(lambda: one.plane.reconcile(wanted).failed, ())
+    finally:
+        os.close(descriptor)
 
 
 def test_a_failed_attach_leaves_nothing(world: Overlay, network: Any) -> None:
