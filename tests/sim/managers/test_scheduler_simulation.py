@@ -10,7 +10,6 @@ from support.harness import seeds
 from support.lab.releases import PROJECT, Release
 from support.managers.scheduling import outages, reports, scenario, waits
 from support.managers.scheduling.queries import deploy
-from support.managers.scheduling.services import SECOND
 from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.cluster import file_versions, offload, schedules
@@ -24,6 +23,7 @@ from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
 from swarm.reports.rollout import RolloutWait, SlotPhase, WaitCause, monitor_wait
 from swarm.specs import update_config_of
+from swarm.util.durations import SECOND
 
 
 def without_parallelism(spec, *, rollback):

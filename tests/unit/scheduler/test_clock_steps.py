@@ -2,9 +2,10 @@
 
 import pytest
 from support.managers.scheduling.queries import deploy, end, running, seconds_until, status
-from support.managers.scheduling.services import SECOND, labelled
+from support.managers.scheduling.services import labelled
 
 from swarm.contract import SCHEDULE_LABEL
+from swarm.util.durations import SECOND
 
 HOUR = 3600 * SECOND
 

@@ -6,7 +6,7 @@ import pytest
 from support.managers.scheduling.clients import reported
 from support.managers.scheduling.queries import deploy, running, seconds_until, status, tasks
 from support.managers.scheduling.runs import RARELY
-from support.managers.scheduling.services import SECOND, constrained, labelled
+from support.managers.scheduling.services import constrained, labelled
 
 from manager.scheduler.slot_report import SlotReporter
 from manager.scheduler.updates import Update
@@ -15,6 +15,7 @@ from swarm.contract import SCHEDULE_LABEL, SCHEDULER_LABEL, STICKY_LABEL
 from swarm.model import NodeAvailability, TaskState, TaskStatus
 from swarm.reports.rollout import RolloutKind, RolloutPhase, SlotPhase, WaitCause
 from swarm.settings.compose import MAY_FINISH
+from swarm.util.durations import SECOND
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.services import all_is_well, judge_services
 from swarmctl.ui.service_details import details_of

@@ -8,7 +8,7 @@ import pytest
 from support.managers.scheduling.queries import deploy, end, running, seconds_until, tasks
 from support.managers.scheduling.queries import status as update_state
 from support.managers.scheduling.runs import OFTEN, RARELY
-from support.managers.scheduling.services import SECOND, labelled, make_spec, with_token
+from support.managers.scheduling.services import labelled, make_spec, with_token
 
 from manager.cluster.schedules import MAX_ERROR, RETRY_PAUSE, end_run, next_run, start_run
 from manager.cluster.service_spec import check_service_spec
@@ -25,6 +25,7 @@ from swarm.contract import (
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import FEATURES_LABEL
 from swarm.model import EngineDescription, JobStatus, NodeDescription, NodeRole
+from swarm.util.durations import SECOND
 
 
 def job(expression, zone="UTC", mode="job"):

@@ -12,10 +12,11 @@ from support.managers.scheduling.files import FileRules
 from support.managers.scheduling.moves import RACE, MoveRules
 from support.managers.scheduling.outages import OutageRules
 from support.managers.scheduling.runs import RunRules
-from support.managers.scheduling.services import SECOND, constraints_of
+from support.managers.scheduling.services import constraints_of
 from support.managers.scheduling.waits import WaitRules
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
 from swarm.settings.compose import MAY_FINISH
+from swarm.util.durations import SECOND
 
 CONSTRAINTS = {
     "node.labels.ok==yes": lambda node: node.spec.annotations.labels["ok"] == "yes",

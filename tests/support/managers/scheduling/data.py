@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from support.managers.scheduling.services import SECOND
 from swarm.contract import STICKY_LABEL
 from swarm.model import Cluster, Service, Task, TaskState
+from swarm.util.durations import SECOND
 
 RUNNING = TaskState.RUNNING
 NOTICE = 2 * SECOND

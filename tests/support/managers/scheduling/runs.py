@@ -5,9 +5,9 @@ Their schedule is every five minutes, or every ten seconds until the faults stop
 
 from __future__ import annotations
 
-from support.managers.scheduling.services import SECOND
 from swarm.contract import SCHEDULE_LABEL, TIMEOUT_LABEL
 from swarm.model import Node, NodeState, Service, Task, TaskState
+from swarm.util.durations import SECOND
 
 OFTEN, RARELY = "*/10 * * * * *", "*/5 * * * *"
 PERIODS = {OFTEN: 10 * SECOND, RARELY: 300 * SECOND}

@@ -26,12 +26,13 @@ from support.managers.loop import VirtualLoop
 from support.managers.scheduling.agents import Agents
 from support.managers.scheduling.checks import Checker
 from support.managers.scheduling.data import host_of
-from support.managers.scheduling.services import MS, SECOND, Revision, make_spec, with_configs
+from support.managers.scheduling.services import MS, Revision, make_spec, with_configs
 from swarm import model
 from swarm.contract import RESTART_NOTICE, UPDATABLE_LABEL
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import NodeState
 from swarm.settings.policy import STACK_LABEL
+from swarm.util.durations import SECOND
 
 EPOCH = 1_700_000_000 * SECOND
 

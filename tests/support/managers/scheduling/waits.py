@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 
 from support.managers.scheduling.moves import RACE
-from support.managers.scheduling.services import SECOND
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
+from swarm.util.durations import SECOND
 
 SILENT = "an update waits without a reason"
 UNTRUE = "completed while an absent node runs old code"
