@@ -60,11 +60,15 @@ def run() -> Sequence[Row]:
     return run_emulated("bench.ipvs")
 
 
-def run_emulated(module: str, *, count_instructions: bool = True, cores: int = 1) -> Sequence[Row]:
+def run_emulated(
+    module: str, *, count_instructions: bool = True, cores: int = 1, **variables: str
+) -> Sequence[Row]:
     """Run a module in the emulated machine, and return the rows that it writes to its argument.
 
     With ``count_instructions``, the module must call :func:`use_aes_instructions` first.
+    ``variables`` are added to its environment.
     """
+    variables |= {name: os.environ[name] for name in os.environ.keys() & {LIMIT_VARIABLE}}
     if missing := missing_programs():
         raise SkippedError(f"needs {', '.join(missing)}")
     try:
@@ -76,7 +80,7 @@ def run_emulated(module: str, *, count_instructions: bool = True, cores: int = 1
             [sys.executable, "-m", module, "/run/out/rows.json"],
             cache=cache,
             share=Path(folder),
-            environment={name: os.environ[name] for name in os.environ.keys() & {LIMIT_VARIABLE}},
+            environment=variables,
             timeout=TIMEOUT,
             cores=cores,
             slow_clock=cores == 1 and not count_instructions,
