@@ -11,6 +11,8 @@ from swarm.errors import HostError
 
 _RT_SCOPE_UNIVERSE: Final = 0
 
+_BRIDGE_MAC: Final = "02:6c:61:62:00:01"
+
 
 def prepare() -> None:
     """Bring up loopback and disable duplicate address detection in a new network namespace."""
@@ -22,8 +24,10 @@ def prepare() -> None:
 
 
 def add_bridge(name: str, mtu: int) -> None:
+    # A bridge without an address of its own takes the lowest of its ports. Adding a host could then
+    # make the ARP caches of all others wrong.
     with _netlink() as netlink:
-        netlink.link("add", ifname=name, kind="bridge")
+        netlink.link("add", ifname=name, kind="bridge", address=_BRIDGE_MAC)
         netlink.link("set", index=_index(netlink, name), mtu=mtu)
 
 

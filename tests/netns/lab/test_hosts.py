@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+
+from swarm.linux import libc
+from swarmctl.lab import links
 
 SCRIPT = """
 import subprocess
@@ -30,3 +34,17 @@ def test_a_lab_can_be_removed_after_the_first_ip_netns_add() -> None:
     command = ["unshare", "--mount", "sh", "-c", script, "sh", sys.executable, "-c", SCRIPT]
     ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert ended.returncode == 0, ended.stderr
+
+
+def test_the_gateway_keeps_its_mac_address_when_a_host_is_added() -> None:
+    def addresses() -> tuple[str, str]:
+        libc.unshare(libc.CLONE_NEWNET)
+        links.add_bridge("bridge", 1500)
+        before = links.mac("bridge")
+        subprocess.run(["ip", "link", "add", "port", "type", "veth"], check=True)
+        links.plug("port", "bridge")
+        return before, links.mac("bridge")
+
+    with ThreadPoolExecutor(1) as thread:
+        before, after = thread.submit(addresses).result()
+    assert after == before
