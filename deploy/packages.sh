@@ -147,7 +147,6 @@ for group in "$@"; do
     bench)
       need iperf3 program iperf3
       need dnsperf program dnsperf
-      need wrk program wrk
       ;;
     ssh)
       need openssh-client program ssh

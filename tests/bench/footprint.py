@@ -107,8 +107,12 @@ def cpu_seconds_of(pid: int) -> float:
     """Return the CPU time of a process and of its children that have ended."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
     of_children = (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
-    clock = ~pid << 3 | 2  # what clock_getcpuclockid() returns; /proc only has steps of 10 ms
-    return time.clock_gettime(clock) + of_children
+    return own_cpu_seconds(pid) + of_children
+
+
+def own_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process. /proc only has it in steps of 10 ms."""
+    return time.clock_gettime(~pid << 3 | 2)  # the clock that clock_getcpuclockid() returns
 
 
 def pss_of(pid: int) -> int:

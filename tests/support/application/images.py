@@ -6,6 +6,7 @@ import functools
 import hashlib
 import io
 import json
+import os
 import re
 import subprocess
 import sys
@@ -42,6 +43,8 @@ class Image:
 @functools.cache
 def cache() -> Path:
     """Return the directory with the layers, and build them if this machine has not yet."""
+    if built := os.environ.get("SWARM_IMAGE_LAYERS"):  # an emulated machine cannot build them
+        return Path(built)
     script = DEPLOY / "testing/prepare-images.sh"
     return Path(subprocess.check_output(["bash", script], text=True).strip())
 
