@@ -222,7 +222,7 @@ def _warn(message: str) -> None:
 def _extend(execute: Callable[[ModuleType], None], module: ModuleType) -> None:
     execute(module)
     vars(module)["__getattr__"] = partial(_deprecated_attribute, module.__name__)
-    if module.__name__ == "swarm.model":  # it was a package
+    if module.__name__ == "swarm.model":  # It used to be a package.
         module.__path__ = []
 
 

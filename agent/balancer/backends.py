@@ -254,7 +254,7 @@ class BackendTable:
             self.gateways[backend.target] = backend.gateway
         target = backend.target
         if not isinstance(target, PortTarget) and target in self._expiry:
-            self._remove_service(target)  # its address was given to this backend
+            self._remove_service(target)  # This backend now has the service's address.
         self.removed.discard(backend.target)
         self.changed.add(backend.frontend)
 

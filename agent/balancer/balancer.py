@@ -290,7 +290,7 @@ class Balancer:
                 await network.connections.update(network.backends, self._routes(place), _now())
             except NotFoundError:  # the router is gone; add_network() follows with the next one
                 network.ready = False
-            except asyncio.CancelledError:  # the caller of flush_ports() has given up
+            except asyncio.CancelledError:  # flush_ports() was cancelled.
                 network.rewrite()
                 self.updates.set()
                 raise

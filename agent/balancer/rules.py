@@ -173,7 +173,7 @@ def _published_ports() -> Layout:
         f"leave oifgroup {DEVICE_GROUP} ip saddr 127.0.0.0/8 masquerade",
         f"leave oifgroup {DEVICE_GROUP} ip6 saddr ::1 masquerade",
         "first ct state != new accept",
-        f"first ct zone {TUNNEL_ZONE} accept",  # VXLAN gets no replies, so it is always new
+        f"first ct zone {TUNNEL_ZONE} accept",  # VXLAN has no replies: its state is always new.
         # The mesh is reached through published ports, not by sending packets to its address.
         "forward ct status dnat accept",
         f'forward oifname "{MESH_DEVICE}" drop',

@@ -143,7 +143,7 @@ class Repairs:
             own = await self._check(partial(Reconciler.check_router, may_skip=may_skip), place)
 
         def correct_half_closed(reconciler: Reconciler) -> None:
-            if reconciler.tables.has_companion(place):  # the timeouts table
+            if reconciler.tables.has_companion(place):  # It has a table of timeouts.
                 with contextlib.suppress(NotFoundError):  # the network is gone
                     reconciler.run_in(place, half_closed.correct)
 

@@ -209,9 +209,9 @@ class Docker(Adapter):
                 if finished_at < await self._get("/networks/bridge", _created, client=self.plain):
                     return True
             except UnavailableError:
-                return True  # it is stopping
+                return True  # The container is stopping.
             except EngineError:
-                pass  # it runs without that network
+                pass  # The container runs without that network.
         return await super().has_interrupted(finished_at)
 
     async def _get(
@@ -438,7 +438,7 @@ def _local_request(network: Network) -> dict[str, Any]:
         "Driver": (network.driver_state or Driver()).name,
         "Internal": spec.internal,
     }
-    if spec.network:  # Docker refuses other settings beside this one
+    if spec.network:  # Docker allows no other settings with ConfigFrom.
         return {**request, "ConfigFrom": {"Network": spec.network}}
     ipam = spec.ipam or IPAMOptions()
     allocator = ipam.driver or Driver()

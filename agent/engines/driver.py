@@ -314,7 +314,7 @@ class Driver:
         if self._find_pending(lambda held: held is pending) and not pending.is_joining:
             log.warning("reservation.expired", addresses=pending.addresses)
             self._drop(pending)
-            self.turned_away.set()  # its container may have been refused that address since
+            self.turned_away.set()  # The lease may have blocked its container's address.
 
     def _drop(self, pending: _PendingEndpoint) -> None:
         self._pending.remove(pending)
@@ -533,7 +533,7 @@ class Driver:
                 name = await _renamed(attachment, name, setup)
             await networks.change(attachment.endpoint_id, waiting=False, interface=name)
             self._end_setup(attachment.endpoint_id)
-            if attachment.service is None:  # a task's names are known
+            if attachment.service is None:  # Only standalone containers have unknown names.
                 await self._settled(docker_network, attachment.endpoint_id)
         except (SwarmError, OSError) as error:
             log.warning(

@@ -114,8 +114,6 @@ class LanContainers:
             if attachment.service is not None:
                 self._refresh_soon(attachment.container_id)
 
-    # -- containers that are starting ------------------------------------------------------------
-
     async def _watch_sandboxes(self) -> None:
         try:
             await sandboxes.watch(
@@ -131,13 +129,11 @@ class LanContainers:
         try:
             names = await self._docker.network_names(container_id) if container_id else []
         except SwarmError:
-            return  # its event follows
+            return  # The engine's event for the container triggers another attempt.
         lans = [lan for lan in self._by_copy.values() if lan.spec.annotations.name in names]
         if lans and not self._lans.in_sandbox(sandbox.name):
             await self._set(container_id, [_awaited(lan, container_id, sandbox) for lan in lans])
             self._refresh_soon(container_id)
-
-    # -- containers that can be inspected --------------------------------------------------------
 
     def _refresh_soon(self, container_id: str) -> None:
         if container_id not in self._is_outdated:
@@ -155,7 +151,7 @@ class LanContainers:
                 endpoints = [own for own in known if netns_exists(own.netns)]
                 if isinstance(error, EngineError) and error.code == NOT_FOUND:
                     endpoints = []
-                elif self._engine.is_up:  # otherwise its return is an event
+                elif self._engine.is_up:  # Otherwise, retry when the engine is back.
                     self._is_outdated[container_id] = True
                     await asyncio.sleep(RETRY)
             await self._set(container_id, endpoints)

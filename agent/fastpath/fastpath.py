@@ -320,7 +320,7 @@ class FastPath:
         near = netlink.link(UPLINK)
         far = host.link(peer)
         if near is None or far is None or near.peer != far.index:
-            if far is not None and far.kind == "veth":  # of an earlier router with this name
+            if far is not None and far.kind == "veth":  # Left by an earlier router of this name.
                 host.request(rtnetlink.delete_link(peer))
             netlink.request(
                 rtnetlink.delete_link(UPLINK),

@@ -360,7 +360,8 @@ def put_address(index: int, address: IPInterface, *, prefix_route: bool = True) 
     if not prefix_route:
         flags |= _IFA_F_NOPREFIXROUTE
     body = _address(index, address) + attribute(_IFA_FLAGS, flags)
-    if address.version == 4 and address.network.prefixlen < 31:  # some programs read this address
+    # Some programs read the broadcast address.
+    if address.version == 4 and address.network.prefixlen < 31:
         body += attribute(_IFA_BROADCAST, address.network.broadcast_address)
     return Message(NEWADDR, CREATE_OR_REPLACE, body)
 
@@ -578,7 +579,7 @@ class Link:
     counters: tuple[int, int, int, int] = (0, 0, 0, 0)
 
     def sends_through(self, lower: Link) -> bool:
-        """Return whether this link is ``lower``, its bridge, or stacked on it like a macvlan."""
+        """Return whether this link is ``lower``, or a bridge or macvlan on top of it."""
         is_its_bridge = lower.bridge_port is not None and lower.bridge_port.master == self.index
         is_stacked = self.parent == lower.index and self.kind != "veth"
         return self.index == lower.index or is_its_bridge or is_stacked

@@ -198,7 +198,7 @@ class Gossiping:
                 saved = members
                 try:
                     self._run_dir.save_members(members)
-                except HostError as error:  # only the next start is slower
+                except HostError as error:  # This only slows the next start.
                     log.warning("members.unsaved", reason=str(error))
 
     async def _confirm_entries(self, gossip: Gossip, networks: LocalNetworks) -> None:

@@ -181,7 +181,7 @@ class Member:
         self.crash_problem = ""
         self.check_addresses = asyncio.Event()
         self._unlock_key = b""
-        self._credentials: Credentials | None = None  # for the next run: the files may be locked
+        self._credentials: Credentials | None = None  # Cached, because autolock may lock the files.
 
     async def run(
         self, follow_host: Callable[[Member], Awaitable[None]], *companions: Companion
@@ -609,7 +609,7 @@ class Member:
         info = self.info
         manager = is_manager(credentials)
         if info is None or manager is info.manager:
-            if not manager:  # else the manager process has written the files
+            if not manager:  # On a manager, the manager process saves them.
                 await self.state_dir.save_credentials(credentials)
             return
         async with self.changing:
@@ -638,7 +638,7 @@ class Member:
         def failed(error: SwarmError) -> None:
             if accepted is not None and not accepted.done():
                 accepted.set_exception(error)
-            if not self._retry.is_set():  # else it has been unlocked since
+            if not self._retry.is_set():  # Otherwise, it was unlocked in the meantime.
                 self._failure = str(error)
             self.changes.notify()
 

@@ -1,7 +1,7 @@
 """Decides what to announce about the tasks that an earlier agent has left.
 
 A task's saved stage says what it did before the restart. Since then it may have exited, or been
-replaced on another node. So it stays a backend only while nothing speaks against that, until its
+replaced on another node. It stays a backend unless there is evidence of that, until its
 :class:`~agent.tasks.task.ServiceTask` confirms it. That takes a manager and the container engine,
 either of which may be away for long.
 """
@@ -23,7 +23,7 @@ MANAGER_WAIT: Final = 3.0
 """Seconds for which a restarted agent delays gossip, to learn which of its tasks are wanted."""
 
 REVIEW_INTERVAL: Final = 1.0
-"""Seconds between two looks at the processes and the rivals of unconfirmed tasks."""
+"""Seconds between checks of whether unconfirmed tasks have exited or been replaced."""
 
 NamespaceCheck: TypeAlias = Callable[[Collection[str]], Collection[str]]
 """A blocking function that returns those of some network namespaces that have no process."""
@@ -32,7 +32,7 @@ log = structlog.get_logger(component="networks")
 
 
 class AdoptedTasks:
-    """Limits the exposure of the endpoints in :attr:`Networks.unconfirmed`."""
+    """Limits what is announced about the endpoints in :attr:`Networks.unconfirmed`."""
 
     def __init__(self, networks: Networks, session: Session, find_empty: NamespaceCheck) -> None:
         self._networks = networks

@@ -64,9 +64,9 @@ class EndpointExchange:
         """Addresses of nodes that are no longer in the cluster."""
         self._kept: dict[_Entry, _Kept] = {}
         self._absent: dict[str, AbsentPeer] = {}
-        """The presence of the owners of those entries."""
+        """The presence of the absent nodes whose entries are kept."""
         self._held: dict[_Entry, float] = {}
-        """The names of nodes that have just returned, with the time at which they count again."""
+        """The entries of nodes that have just returned, with the time at which their hold ends."""
         self.updates = RetryLoop("probing of silent nodes", "hosts.unasked", RETRY)
 
     def entry_changed(self, change: TableChange) -> None:
@@ -132,8 +132,6 @@ class EndpointExchange:
         """Drop the entries of removed nodes, given the addresses of all recently removed ones."""
         self._removed = addresses
         self.updates.set()
-
-    # -- entries of absent nodes ---------------------------------------------------------------
 
     def _find(self, network_id: str) -> LocalNetwork | Lan | None:
         return self._networks.get(network_id) or self._lans.get(network_id)
@@ -244,7 +242,7 @@ class EndpointExchange:
         if network_id not in self._networks:
             return None
         remote = self._networks[network_id].remote
-        peer = remote.by_key.get(key.partition("@")[0])  # a claim begins with its holder
+        peer = remote.by_key.get(key.partition("@")[0])  # A claim's key starts with its holder.
         return peer.vtep if peer is not None and remote.get(peer.ip) is peer else None
 
     def _is_awaited(self, owner: str, vtep: IPAddress) -> bool:

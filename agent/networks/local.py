@@ -94,7 +94,7 @@ class LocalNetworks:
         dataplane.liveness.watch(self._update_path_state)
         dataplane.on_mtu_limit = self._publish
         throttle = Throttle()
-        for part in (self, self.policy, balancer, mesh):  # all that follow other nodes' endpoints
+        for part in (self, self.policy, balancer, mesh):  # These track remote endpoints.
             part.updates.throttle = throttle
 
     def errors(self) -> Iterator[str]:
@@ -154,7 +154,7 @@ class LocalNetworks:
             local = existing or self._add_network(network)
             try:
                 if existing is None:
-                    self._publish(network.id)  # first: entries arrive while the kernel works
+                    self._publish(network.id)  # Join gossip now, to sync during the kernel's work.
                     await self._dataplane.put_network(local.overlay)
                     log.info("network.put", network=local.id, name=local.name)
                     self.balancer.add_network(network.id)
@@ -226,7 +226,7 @@ class LocalNetworks:
         self.service_names.remove_network(network.id)
         self._names.remove_network(network.id)
         self.balancer.remove_network(network.id)
-        network.cache.flush()  # or it would create the file again
+        network.cache.flush()  # A later flush would create the file again.
         self.files.delete_network(network.id)
         try:
             await self._dataplane.remove_network(network.id)
@@ -253,7 +253,7 @@ class LocalNetworks:
         remote.changed = set()
         if not changes:
             return
-        await self.policy.try_apply(network.id)  # a server with a route but no rules is refused
+        await self.policy.try_apply(network.id)  # Without its rules, a new server is refused.
         try:
             refused = await self._dataplane.change_remote_endpoints(network.id, changes)
         except SwarmError as error:
@@ -343,8 +343,6 @@ class LocalNetworks:
             log.error("reconcile.failed", kind=failure.kind, id=failure.id, reason=failure.text)
         self._unrestored = {item.id: item.text for item in report.failed if item.kind == "network"}
         return {*report.gone, *(item.id for item in report.failed if item.kind == "endpoint")}
-
-    # -- queries ---------------------------------------------------------------------------------
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         """Return the endpoints on this node, or those of one container, oldest first."""

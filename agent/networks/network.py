@@ -107,9 +107,9 @@ class LocalNetwork:
         return any(self._other_backends(service_id, besides, in_slot=in_slot))
 
     def has_remote_rival(self, attachment: Attachment) -> bool:
-        """Return whether another node says that it serves in the slot of a local task.
+        """Return whether another node announces a serving task in the slot of a local one.
 
-        What an earlier agent has heard does not count.
+        Entries that were only restored from the cache do not count.
         """
         if attachment.service is None or not attachment.service.service_id:
             return False
@@ -203,7 +203,7 @@ class LocalNetwork:
         self.expose(attachment.endpoint_id, Exposure.FULL)
 
     def withdraw(self, attachment: Attachment) -> None:
-        """Stop announcing an endpoint for good, whatever is still being done with it."""
+        """Stop announcing an endpoint permanently, even if an operation on it is in progress."""
         if not self.is_withdrawn(attachment.endpoint_id):
             self.expose(attachment.endpoint_id, Exposure.NONE)
             self._withdrawn.add(attachment.endpoint_id)

@@ -243,7 +243,7 @@ class Networks:
                 self.attachments(request.container_id),
             )
             try:
-                self.save(attachment)  # first: after a crash, the next agent creates the endpoint
+                self.save(attachment)  # Save first: after a crash, the next agent finishes.
                 await self.local.policy.apply(network.id)  # before its first packet
                 if limited:
                     await self.local.policy.apply(HOST)
@@ -570,7 +570,8 @@ class Networks:
             "endpoint.detached", container=attachment.container_name, network=attachment.network_id
         )
         rest = self.attachments(attachment.container_id)
-        if [other.interface for other in rest] == [INGRESS_INTERFACE]:  # unknown to the engine
+        # The engine does not know the ingress endpoint, and never detaches it.
+        if [other.interface for other in rest] == [INGRESS_INTERFACE]:
             await self.detach_locked(rest[0])
 
     async def _disconnect(self, network: LocalNetwork, attachment: Attachment) -> None:

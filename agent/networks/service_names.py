@@ -113,7 +113,7 @@ class ServiceNames:
     def _save(self) -> None:
         services = (service for known in self._services.values() for service in known.values())
         content = pb.WatchServiceNamesResponse(services=services).SerializeToString()
-        with contextlib.suppress(HostError):  # the next agent gets them from a manager
+        with contextlib.suppress(HostError):  # The next agent can ask a manager.
             replace_file(self._path, content)
 
 

@@ -142,4 +142,4 @@ def _name_rules(rule: OutboundRule, direction: Direction, allow: str) -> Iterato
         update = f"update {used} {{ {key} }}"
         yield f"{ports} ct status & confirmed != 0 {key} {used} {update} {allow}"
         yield f"{ports} {key} {resolved} {update} {allow}"
-        yield f"{ports} {key} {resolved} {allow}"  # the used set is full
+        yield f"{ports} {key} {resolved} {allow}"  # The fallback if the used set is full.

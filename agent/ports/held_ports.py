@@ -95,7 +95,7 @@ class HeldPorts:
     def park(self) -> None:
         """Send the current sockets to the keeper process, which holds them across restarts."""
         if self._keeper is not None and not self._is_parked:
-            with contextlib.suppress(OSError):  # then they are held only while a daemon runs
+            with contextlib.suppress(OSError):  # If this fails, ports are free between daemons.
                 Path(self._path).touch()
             entries = (Held(PORT, key, self._path, (), (sock,)) for sock, key in self._keys.items())
             self._keeper.hold(PORT, entries)

@@ -228,7 +228,7 @@ class Ipv6Relay:
 
         async def return_replies(key: object, client: object, arrival: list[Any]) -> None:
             try:
-                with contextlib.suppress(OSError):  # also the timeout
+                with contextlib.suppress(OSError):  # This includes TimeoutError.
                     while True:
                         async with asyncio.timeout_at(deadline()) as timers[key]:
                             await readable(clients[key].fileno())
@@ -268,7 +268,7 @@ def _prepared(sock: socket.socket) -> socket.socket:
 def _discard_datagrams(sock: socket.socket) -> None:
     """Discard datagrams that arrived before relaying began, possibly without an allowlist."""
     with contextlib.suppress(BlockingIOError):
-        for _ in range(_CHUNK):  # more than a receive buffer has room for
+        for _ in range(_CHUNK):  # This exceeds the capacity of a receive buffer.
             sock.recv(1)
 
 

@@ -69,7 +69,7 @@ class MeshMembers:
         self.nodes: frozenset[MeshNode] = frozenset()
         self._nodes: dict[IPAddress, MeshNode] = {}
         self._node_vteps: Counter[IPAddress] = Counter()
-        self._vteps: dict[IPAddress, IPAddress] = {}  # of each remote address
+        self._vteps: dict[IPAddress, IPAddress] = {}  # By remote address.
         self._hosted: dict[IPAddress, set[IPAddress]] = {}  # the addresses behind each tunnel
         self._local: set[IPAddress] = set()
         self._tasks: dict[str, MeshTask] = {}

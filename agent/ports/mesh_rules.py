@@ -134,7 +134,7 @@ def router_table(
     rules = [
         "forward ct state established,related accept",
         *rules,
-        'forward oifname "vx-*" accept',  # the other node decides
+        'forward oifname "vx-*" accept',  # The backend's node filters these.
         "forward drop",
         "no-backend meta l4proto tcp reject with tcp reset",
         "no-backend reject with icmpx port-unreachable",

@@ -135,7 +135,7 @@ class Session:
         self._connection: _Connection | None = None
         self.changes = Changes()
         self._users_waiting = 0
-        self._description: NodeDescription | None = None  # as last sent
+        self._description: NodeDescription | None = None  # The last one sent.
 
     # -- state of the core -------------------------------------------------------------------
 

@@ -338,7 +338,7 @@ class ImageContainer:
                 await self._start()
         except EngineError as error:
             with contextlib.suppress(SwarmError):
-                await self.observe()  # for its exit code
+                await self.observe()  # Read its exit code.
             reason = self._wiring.explain(error)
             raise CommandError(f"starting container failed: {reason}", 127) from error
         except SwarmError as error:
@@ -423,7 +423,7 @@ class ImageContainer:
             await self._restarts.wait_for_return(self._id)
             observed = await self.observe(patient=True)
         if observed and observed.state is State.RUNNING and self._restarts.take_restart():
-            vars(self).pop("_start_checks", None)  # they have to pass again
+            vars(self).pop("_start_checks", None)  # The checks must pass again.
             if self._startup is not None:
                 self._startup.reset()
             if not self._pause_id:

@@ -71,7 +71,7 @@ class OneOffContainer(ImageContainer):
         self.handshake.finish(self._session)
 
     async def _start(self) -> None:
-        await self._detach()  # from a container that was pruned before it could start
+        await self._detach()  # An earlier container may have been pruned before it started.
         if command := self.handshake.command:
             engine = await self._engine.require()
             streams = f"stream=1&stdout=1&stderr=1&stdin={int(command.stdin)}"

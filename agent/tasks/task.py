@@ -423,7 +423,7 @@ class ServiceTask:
             if output and output != reported and self._state is TaskState.STARTING:
                 reported = output
                 self._report(TaskState.STARTING, output)
-                self._message = _MESSAGES[TaskState.RUNNING]  # as in _start
+                self._message = _MESSAGES[TaskState.RUNNING]  # See _start().
 
     async def _announce(self, ended: asyncio.Future[None]) -> None:
         """Announce a healthy task's names, make it a backend once it listens, and report it.
@@ -512,7 +512,7 @@ class ServiceTask:
         return self._has_listened or is_late
 
     async def _check_ipv6(self) -> bool:
-        """Announce the mesh's ports that accept only IPv4. Return whether no check needs to follow.
+        """Announce the mesh's ports that accept only IPv4. Return whether checking can stop.
 
         A server may open its ports, or its sockets for the two IP versions, at different times.
         """

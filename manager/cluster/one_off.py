@@ -126,7 +126,7 @@ def _find_node(view: View, name: str) -> str:
 
 def local_mounts(spec: ServiceSpec) -> list[specs_pb2.Mount]:
     """Return a service's mounts of node-local data, including those that it only reads."""
-    mounts = specs.mounts_of(spec.task)  # a copy
+    mounts = specs.mounts_of(spec.task)  # This is a copy.
     for mount in mounts:
         mount.read_only = False
     return [mount for mount in mounts if is_local_data(mount)]

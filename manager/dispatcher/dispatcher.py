@@ -328,7 +328,7 @@ class Dispatcher:
 
         async with self._admission.slot(int(self.pacer.delay * SECOND)):
             self._check_running()
-            self._check_clone(node_id, session_id, address)  # another host may have come first
+            self._check_clone(node_id, session_id, address)  # A clone may have connected since.
             if self._clones.has_moved(node_id, address):
                 session_id = ""  # a host left at the old address must not share the session
             streams = self._open_streams(node_id, session_id, description, signal)
@@ -390,7 +390,7 @@ class Dispatcher:
             if isinstance(message, Assignments):
                 yield message
                 if message.removals:
-                    streams.session_changed.set()  # the node object may wait for them
+                    streams.session_changed.set()  # The node object follows the removals.
                 await self._pace_if_set(streams.assignments_changed)
             else:
                 await self._wait(streams.assignments_changed, message)
@@ -428,7 +428,7 @@ class Dispatcher:
                 raise PermissionDeniedError(f"cannot update a task of another node: {task.id}")
             has_changes = has_changes or _is_newer_status(task, status)
         if not has_changes:
-            return  # saves a log entry
+            return  # Avoid writing a log entry.
         applied_by = ", ".join(sorted(self._managers()))
 
         def build(tx: Transaction, update: tuple[str, TaskStatus]) -> None:
@@ -563,13 +563,13 @@ class Dispatcher:
             for change in batch or ():
                 self._handle(change)
                 nodes += isinstance(change.item, Node)
-                if nodes == WOKEN_AT_ONCE:  # a network that grows changes all its nodes
+                if nodes == WOKEN_AT_ONCE:  # One commit can change thousands of nodes.
                     nodes = 0
                     await asyncio.sleep(0)
 
     def _follow_restore(self) -> None:
         """Tell the nodes once a service no longer counts on a node from the backup."""
-        if not self._unconfirmed_services:  # only a restore adds any
+        if not self._unconfirmed_services:  # This set is empty except after a restore.
             return
         services = unconfirmed_services(self._store.view)
         if services != self._unconfirmed_services:

@@ -33,7 +33,7 @@ SILENT_ROUNDS: Final = 5
 """A keeper that has stopped answering is asked only once in this many rounds."""
 
 AskKeeper: TypeAlias = Callable[[str, bytes], Awaitable[bytes | None]]
-"""Sends an order to the keeper at an IP address. Returns the reply, or None if there is none."""
+"""The signature of :func:`ask_keeper`."""
 
 
 async def ask_keeper(address: str, order: bytes, port: int = GOSSIP_PORT) -> bytes | None:
@@ -192,7 +192,7 @@ class Keepers:
         return not meaning_of(node).runs_tasks and has_lease != self._answers(node.id)
 
     def store_reachability(self, tx: Transaction, node_id: str) -> None:
-        """Give a node that is down an ended lease if its keeper answers, and none otherwise."""
+        """Store whether a down node's keeper answers, as an empty lease in the node's status."""
         node = tx.nodes.get(node_id)
         if node is not None and self._is_outdated(node):
             set_lease(tx, node_id, NodeLease() if self._answers(node_id) else None)

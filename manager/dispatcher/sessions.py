@@ -129,7 +129,7 @@ class Sessions:
         self._postponed_to = now + MISSED_HEARTBEATS * self.period
 
     def resume(self, now: int) -> None:
-        """Give the nodes as long as a new leader would, because this manager was stalled.
+        """After a stall of this manager, reset the nodes' deadlines as a new leader would.
 
         Unlike :meth:`postpone`, this has no limit: no node could report in that time.
         """

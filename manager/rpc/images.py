@@ -166,7 +166,7 @@ class ImageTransfer:
         self._replicator = replicator
         self._storage = replicator.storage
         self._limiter = TransferLimiter(replicator.clock.monotonic)
-        self._used: tuple[int, set[str]] = (-1, set())  # a store index, and the references then
+        self._used: tuple[int, set[str]] = (-1, set())  # The references in use at a store index.
 
     async def GetImage(self, request: pb.ImageRequest, caller: Caller) -> pb.ImageRecord:
         await self._authorize(request.reference, caller)

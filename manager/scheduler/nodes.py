@@ -241,7 +241,7 @@ class NodeChooser:
                 self._add(source, 1)
                 if not self._spread_keys:
                     break
-                left[source.id] = 0  # a smaller group may still be uneven
+                left[source.id] = 0  # Skip this node, but try other spread groups.
             if not left[source.id]:
                 sources.remove(source)
         return moves

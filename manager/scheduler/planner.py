@@ -505,7 +505,7 @@ class _Planner:
         if not policy.after_failure and has_started and not slot.is_outdated:
             return None
         if is_active(head) and head.status.state is TaskState.SHUTDOWN:  # its node stopped it
-            if has_engine_outage(self._view.nodes.get(head.node_id)):  # as if it were down
+            if has_engine_outage(self._view.nodes.get(head.node_id)):  # Treat it as down.
                 return slot.state
             return replace(slot.state, start_at=delay_start(head, slot.state) + policy.delay)
         return slot.state
@@ -552,7 +552,7 @@ class _Planner:
             state = replace(state, moved_task=head.id)
         else:
             slot.retire(head)
-            if slot.kept is None and has_run(head):  # the history may not keep this fact
+            if slot.kept is None and has_run(head):  # The task may be pruned from the history.
                 state = replace(state, moved_task=head.id)
         slot.add_task(state)
 

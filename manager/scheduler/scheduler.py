@@ -157,7 +157,7 @@ class Scheduler:
                 continue
             match change.item:
                 case Task(slot_state=SlotState()) if change.old is None:
-                    pass  # the plan that created it has taken it into account
+                    pass  # The plan that created the task already accounts for it.
                 case Task(service_id=service_id, slot=slot):
                     if service_id:
                         self._plan_at(service_id, slot=slot)
@@ -167,7 +167,7 @@ class Scheduler:
                 case Network() as network:
                     for service in self._store.view.services.by_network(network):
                         self._plan_at(service.id)
-                case Cluster() if _has_same_annotations(change):  # so only homes have changed
+                case Cluster() if _has_same_annotations(change):  # Only slot homes have changed.
                     for service in self._store.view.services.sticky():
                         self._plan_at(service.id)
                 case Node() as node:

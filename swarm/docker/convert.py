@@ -255,7 +255,7 @@ def _add_group(form: _Form, key: str, inner: _Form) -> None:
 def _add_flat(form: _Form, field_name: str, descriptor: Descriptor) -> None:
     """Extend a converter so that it flattens a nested message into the parent JSON object."""
     message_type = descriptor.fields_by_name[field_name].message_type
-    assert message_type is not None  # noqa: S101  # by the definition of forms
+    assert message_type is not None  # noqa: S101  # Forms are always messages.
     inner = _form(message_type.name)
 
     def write(message: Any, result: Json) -> None:

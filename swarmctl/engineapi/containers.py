@@ -185,7 +185,7 @@ async def _wait_for_networks(call: Call, names: list[str], advice: str) -> None:
     """
     known = await known_networks(call, names)
     if known.outage is not None:
-        return  # no network can appear
+        return  # During an outage, there is no network to wait for.
     if known.from_managers:
         for name in names:
             network = known.find(name)

@@ -18,7 +18,7 @@ from swarmctl.engineapi.responses import StreamResponse, Write
 _STREAMS: Final = {pb.LOG_STREAM_STDOUT: "stdout", pb.LOG_STREAM_STDERR: "stderr"}
 _PREFIX: Final = "com.docker.swarm"
 _MAX_DIGITS: Final = 20
-_LAST_SECOND: Final = 253_402_300_799  # of the year 9999
+_LAST_SECOND: Final = 253_402_300_799  # The end of the year 9999.
 _FRAMES_SINCE: Final = (1, 42)
 """First API version with a separate content type for multiplexed log streams."""
 

@@ -81,7 +81,7 @@ async def init(call: Call) -> Response:
     )
     response = await call.daemon.local("Init", request, limit=JOIN_TIMEOUT)
     warnings = list(response.warnings)
-    if not pools and subnet_size not in (0, _DEFAULT_SUBNET_SIZE):  # any JSON value
+    if not pools and subnet_size not in (0, _DEFAULT_SUBNET_SIZE):  # It may be unhashable.
         warnings.append("SubnetSize has no effect without DefaultAddrPool")
     _log_ineffective(spec, warnings)
     if force:

@@ -34,7 +34,7 @@ MAX_PORTS: Final = 5
 
 _SEVERITY: Final = {ALLOWED: 0, AUDITED: 1, REFUSED: 2}
 _ID_FIELDS: Final = ("client", "server", "network", "address", "port", "verdict")
-_NO_ADDRESS: Final = ipaddress.ip_address("0.0.0.0")  # flows have names, so only 'any' matches
+_NO_ADDRESS: Final = ipaddress.ip_address("0.0.0.0")  # It matches only rules for 'any'.
 
 
 def describe_flows(

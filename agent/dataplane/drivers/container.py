@@ -155,7 +155,7 @@ def configure(wanted: ContainerInterface, *, is_new: bool) -> None:
                 put_route(default, protocol=MESH_PROTOCOL, index=index, via=via, table=REPLY_TABLE),
                 *map(create_rule, _reply_rules(source)),
             ]
-        if link.up:  # it is not new, so it may have outdated addresses
+        if link.up:  # An existing link may have outdated addresses.
             own = (address for link_index, address in netlink.addresses() if link_index == index)
             requests += [delete_address(index, address) for address in wanted.outdated(own)]
         netlink.request(*requests)
@@ -261,12 +261,12 @@ def _put_mesh_table(wanted: ContainerInterface) -> None:
         listing = compare.read(nft, table)
         if not compare.difference(table, listing):
             return
-        if listing is None:  # a deletion would look like damage
+        if listing is None:  # Only create: the monitor takes a deletion for damage.
             nft.run("\n".join(change_commands(None, table, {}, {})))
         else:
             nft.run("\n".join(replace_commands(table, {}, listing)))
     with IpSysctls() as sysctls:
-        sysctls.write("net/ipv4/conf/all/src_valid_mark", "1")  # for the reverse path filter
+        sysctls.write("net/ipv4/conf/all/src_valid_mark", "1")  # Let rp_filter use the mark.
 
 
 def _route_entries(

@@ -44,7 +44,7 @@ def observe(nft: Nftables) -> Iterator[TrustedInterface]:
         trusted = _trusted_in_chain(nft, chain)
     except NftablesError:  # firewalld has just stopped
         return
-    except LibraryCrashError:  # Asking firewalld is the last resort, because it is slow.
+    except LibraryCrashError:  # firewall-cmd is slow, so it is the last resort.
         trusted = set(_firewall_cmd("--list-interfaces").split())
     for interface in INTERFACES:
         if interface in trusted:

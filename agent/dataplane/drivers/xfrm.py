@@ -195,8 +195,6 @@ def _association_id(sa: SecurityAssociation) -> bytes:
     return _SA_ID.pack(_packed(sa.destination), _spi(sa.spi), family, _IPPROTO_ESP)
 
 
-# --- answers ---------------------------------------------------------------------------------
-
 _VERSION: Final = {number: version for version, number in FAMILY.items()}
 
 
@@ -272,7 +270,7 @@ def parse_association(body: bytes, local: IPAddress) -> SecurityAssociation | No
         or (mode, window, flags) != (_MODE_TRANSPORT, 0, wanted_flags)
         or extras.keys() & {XFRMA_MARK, XFRMA_IF_ID}
     ):
-        material, port = b"", 0  # differs from every wanted one
+        material, port = b"", 0  # This matches no wanted SA.
     sent = to_int(extras.get(_XFRMA_REPLAY_VAL))  # struct xfrm_replay_state: oseq comes first
     source = _address(saddr, _VERSION[family])
     return SecurityAssociation(

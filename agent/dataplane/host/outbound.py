@@ -277,8 +277,6 @@ class OutboundAccess:
         ipv6 = any(ip.version == 6 for ip in (self._settings.vtep, *endpoint.addresses))
         return (4, 6) if ipv6 else (4,)
 
-    # --- kernel objects ----------------------------------------------------------------------
-
     def objects(self) -> dict[Key, KernelObject]:
         """Return the kernel objects for outbound access, or none if no container needs it."""
         if not self.endpoints:

@@ -84,7 +84,7 @@ def observe(
             return keyed((*_mesh_objects(netlink, wanted, scope == MESH), *_settings(wanted)))
     observed: list[KernelObject] = []
     tables = _TABLES.get(scope, _ROUTER_TABLES)
-    if (objects.PlannedTable, *_BRIDGE_TABLE) in wanted:  # other kernels may lack that family
+    if (objects.PlannedTable, *_BRIDGE_TABLE) in wanted:  # Some kernels lack the bridge family.
         tables = (*tables, _BRIDGE_TABLE)
     for family, table in tables:
         listing = compare.read(nft, Table(name=f"{family} {table}"))

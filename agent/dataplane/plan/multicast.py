@@ -241,7 +241,7 @@ def _table(network: OverlayNetwork, version: int) -> PlannedTable:
                 # Never back into the tunnel, so there are no loops.
                 *([f"{_PORT} dup to {hop}"] if across_nodes else []),
                 *("jump rounds",) * _UNROLLED,
-                "meta mark set meta mark map @next counter",  # more than MAX_RECEIVERS
+                "meta mark set meta mark map @next counter",  # There are over MAX_RECEIVERS.
                 "drop",
             ),
         ),

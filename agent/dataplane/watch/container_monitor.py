@@ -94,7 +94,7 @@ class ContainerMonitor:
                 ):
                     sock = subscription.subscribe(protocol, numbers, clauses, peers=True)
                     self.sockets.append(stack.enter_context(sock))
-            except OSError as error:  # the periodic check remains
+            except OSError as error:  # The periodic check still finds changes.
                 log.warning("containers.unwatched", reason=str(error), needs="CAP_NET_BROADCAST")
             self._closing = stack.pop_all()
         self._numbers = itertools.count()
@@ -206,7 +206,7 @@ class ContainerMonitor:
             return rtnetlink.parse_neighbour(body).ip == names.ROUTER_LINK_LOCAL.ip
         if not all(interface.is_managed for interface in interfaces):
             if kind in {NEWLINK, NEWADDR}:
-                return True  # an assigned address may have another MAC now
+                return True  # The MAC of an assigned address may have changed.
             if not any(interface.is_managed for interface in interfaces):
                 return kind == DELADDR
         if kind != NEWLINK:

@@ -126,7 +126,7 @@ _ROUTER_FILTERS: Final = {
 }
 _HOST_FILTERS: Final = {
     NETLINK_ROUTE: (*_CHANGES, *accept(NEWADDR, NEWROUTE, NEWQDISC)),
-    NETLINK_NETFILTER: (),  # all: most tables are not ours, so their names matter
+    NETLINK_NETFILTER: (),  # Unfiltered: only its name shows whether a table is ours.
     NETLINK_XFRM: (
         IGNORE_OWN,
         *accept(xfrm.DELSA, xfrm.FLUSHSA, _XFRM_UPDSA),
@@ -391,7 +391,7 @@ def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -
     if body[0] == rtnetlink.AF_BRIDGE:
         return
     if on_host and rtnetlink.link_name(body).startswith("veth"):
-        return  # an engine's container; each causes several notifications
+        return  # Ignore the many notifications about engines' containers.
     link = rtnetlink.parse_link(body)
     changed = to_int(body[12:16])  # ifi_change; all bits are set for a new or deleted link
     went_down = not link.up and bool(changed & 1) and changed != 0xFFFFFFFF
@@ -474,4 +474,4 @@ def _name(index: int) -> str:
     try:
         return socket.if_indextoname(index)
     except OSError:
-        return ""  # it is gone, which has its own notification
+        return ""  # The link is gone. Another notification reports that.
