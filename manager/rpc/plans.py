@@ -24,13 +24,6 @@ MAX_CHANGES: Final = 256
 """Maximum number of changes in a plan. The leader tries them without yielding."""
 
 
-class _DiscardError(Exception):
-    """Abandons the transaction, including its log format, and carries the refusals out of it."""
-
-    def __init__(self, refusals: list[str]) -> None:
-        self.refusals = refusals
-
-
 class Plans:
     """Validates the plans of deployments (``overswarm.v1.Plans``)."""
 
@@ -41,15 +34,11 @@ class Plans:
         if len(request.changes) > MAX_CHANGES:
             raise ExhaustedError(f"it has more than {MAX_CHANGES} changes")
         build = partial(_try_all, changes=request.changes)
-        response = pb.CheckPlanResponse()
-        try:
-            await retry_during_removal(lambda: self._client.store.transact(build))
-        except _DiscardError as result:
-            response.refusals.extend(result.refusals)
-        return response
+        refusals = await retry_during_removal(lambda: self._client.store.transact(build))
+        return pb.CheckPlanResponse(refusals=refusals)
 
 
-def _try_all(tx: Transaction, changes: Sequence[pb.PlannedChange]) -> None:
+def _try_all(tx: Transaction, changes: Sequence[pb.PlannedChange]) -> list[str]:
     refusals = []
     lacks_prerequisite = False
     for change in changes:
@@ -70,7 +59,8 @@ def _try_all(tx: Transaction, changes: Sequence[pb.PlannedChange]) -> None:
         except SwarmError as error:
             refusals.append(f"{kind} {getattr(change, kind).annotations.name[:MAX_ID]}: {error}")
             lacks_prerequisite |= kind != "service"
-    raise _DiscardError(refusals)
+    tx.discard()
+    return refusals
 
 
 def _apply(tx: Transaction, change: pb.PlannedChange) -> None:

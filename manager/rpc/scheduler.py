@@ -60,14 +60,6 @@ _UNCONDITIONAL: Final = Conditions()
 log = structlog.get_logger(__name__)
 
 
-class _RollbackError(Exception):
-    """Raised to roll back a transaction while keeping its placement results."""
-
-    def __init__(self, results: Sequence[PlacementResult]) -> None:
-        super().__init__()
-        self.results = results
-
-
 class Scheduler:
     """Serves external schedulers (``overswarm.v1.Scheduler``)."""
 
@@ -114,20 +106,18 @@ class Scheduler:
             results = place_checked(tx, placements, task_ids, write.conditions)
             refusals = [result if isinstance(result, Refusal) else None for result in results]
             if all(refusals) or (atomic and any(refusals)):
-                raise _RollbackError(refusals)
+                tx.discard()
+                contested.clear()
+                answer = pb.CreateTasksResponse(results=map(encode_result, refusals))
+                return answer.SerializeToString()
             contested[:] = _claim_services(tx, results)
             answer = pb.CreateTasksResponse(committed=True, results=map(encode_result, results))
             return answer.SerializeToString()
 
-        try:
-            outcome = await write.commit(key, build)
-        except _RollbackError as rollback:
-            contested.clear()
-            response = pb.CreateTasksResponse(results=map(encode_result, rollback.results))
-        else:
-            if outcome.repeated:
-                return _repeated_response(self._store.view, placements, task_ids, outcome.answer)
-            response = pb.CreateTasksResponse.FromString(outcome.answer or b"")
+        outcome = await write.commit(key, build)
+        if outcome.repeated:
+            return _repeated_response(self._store.view, placements, task_ids, outcome.answer)
+        response = pb.CreateTasksResponse.FromString(outcome.answer or b"")
         for name in contested:
             log.warning(
                 "scheduler.external_detected",
@@ -151,18 +141,15 @@ class Scheduler:
             derived_id(f"{caller.request_key}/{number}") for number in range(len(placements))
         ]
 
-        def build(tx: Transaction) -> None:
+        def build(tx: Transaction) -> pb.ExplainResponse:
             if conditions.lease is not None:
                 require_lease(tx, conditions.lease)
             results = place_checked(tx, placements, task_ids, conditions, report_violations=True)
-            raise _RollbackError(results)
+            tx.discard()
+            return pb.ExplainResponse(results=map(encode_result, results))
 
-        try:
-            async with recording_expiry(self._store):
-                await self._store.transact(build)
-        except _RollbackError as rollback:
-            return pb.ExplainResponse(results=map(encode_result, rollback.results))
-        return pb.ExplainResponse()
+        async with recording_expiry(self._store):
+            return await self._store.transact(build)
 
     async def SetDesiredState(
         self,

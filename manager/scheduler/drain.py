@@ -11,7 +11,7 @@ from manager.cluster.services import has_external_scheduler
 from manager.cluster.tasks import is_active, is_live
 from manager.scheduler.executor import write_slots
 from manager.scheduler.planner import plan_service
-from manager.store import View
+from manager.store import Transaction, View
 from swarm.model import NodeAvailability, Service, Task
 from swarm.settings.local_data import is_sticky, unprotected_data
 
@@ -26,8 +26,12 @@ class Effect(NamedTuple):
 
 
 def rehearse_drain(view: View, node_id: str, now: int, new_id: Callable[[], str]) -> list[Effect]:
-    """Drain a node in a copy of the state, and return the effects."""
-    tx = view.sandbox(now)
+    """Return the effects that draining a node would have."""
+    with view.sandbox(now) as tx:
+        return _drain(tx, node_id, new_id)
+
+
+def _drain(tx: Transaction, node_id: str, new_id: Callable[[], str]) -> list[Effect]:
     node = tx.nodes.require(node_id)
     tx.update(replace(node, spec=replace(node.spec, availability=NodeAvailability.DRAIN)))
     local: dict[str, dict[int, Task]] = {}

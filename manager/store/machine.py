@@ -331,16 +331,17 @@ class StoreMachine:
                     network_id=network_id, subnet=str(pool.subnet), cursor=cursor, resting=resting
                 )
 
-    def restore(self, index: int, data: bytes) -> None:
-        """Replace the state with a snapshot that was taken at ``index``.
+    @classmethod
+    def from_snapshot(cls, index: int, data: bytes) -> StoreMachine:
+        """Return a machine with the state of a snapshot that was taken at ``index``.
 
         Raises:
-            WireError: malformed, or its objects conflict with each other; nothing has changed.
+            WireError: malformed, or its objects conflict with each other.
             InvariantError: a newer release wrote the snapshot.
         """
         snapshot = codec.loads(StoreSnapshot, data)
         check_format(snapshot.format)
-        new = StoreMachine()
+        new = cls()
         new.index = index
         new.state.format = snapshot.format
         try:
@@ -361,7 +362,7 @@ class StoreMachine:
             new._receipts.add(receipt)
         for outcome in snapshot.outcomes:
             new._keep_outcome(outcome)
-        vars(self).update(vars(new))
+        return new
 
     def _restore_record(self, record: StoreRecord) -> None:
         meta = Meta(

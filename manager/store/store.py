@@ -331,6 +331,6 @@ class Store:
         Raises:
             WireError: not a snapshot; nothing has changed.
         """
-        self._machine.restore(index, data)
+        self._machine = StoreMachine.from_snapshot(index, data)
         self._generation += 1
         self._history.reset(index)

@@ -72,9 +72,14 @@ class View:
         """Return a view that later commits do not change, so another thread may read it."""
         return View(self._state.copy())
 
-    def sandbox(self, now: int) -> Transaction:
-        """Return a transaction on a copy of the state, for changes that are never committed."""
-        return Transaction(self._state.copy(), TransactionBatch(version=Version()), now)
+    @contextmanager
+    def sandbox(self, now: int) -> Iterator[Transaction]:
+        """Yield a transaction that is discarded at the end of the block, which must not await."""
+        tx = Transaction(self._state, TransactionBatch(version=Version()), now)
+        try:
+            yield tx
+        finally:
+            tx.abandon()
 
     @property
     def last_vni(self) -> int:
@@ -348,10 +353,16 @@ class Transaction(View):
                 message.ClearField("receipt")
         return message
 
-    def abandon(self) -> None:
-        """Undo the transaction. Only the store calls this."""
-        self._open = False
+    def discard(self) -> None:
+        """Undo all changes, so that nothing is committed. The build function's result stands."""
         self._undo.undo(self._start)
+        del self._drafts[:], self._items[:], self._taken[:]
+        self._format = FORMAT
+
+    def abandon(self) -> None:
+        """Discard the transaction and end it. Only its creator calls this."""
+        self.discard()
+        self._open = False
 
     def _change(
         self,

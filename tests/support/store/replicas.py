@@ -50,8 +50,7 @@ class Replicas:
     def restore(self) -> None:
         """Replace the first machine by one restored from its snapshot."""
         snapshot = self.machines[0].snapshot()
-        self.machines[0] = StoreMachine()
-        self.machines[0].restore(self.index, snapshot)
+        self.machines[0] = StoreMachine.from_snapshot(self.index, snapshot)
 
     def check(self) -> None:
         """Both machines hold the same bytes."""

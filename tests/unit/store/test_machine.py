@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manager.store import RepeatedError, StoreObject, TableId, machine
+from manager.store import RepeatedError, Store, StoreObject, TableId, machine
 from manager.store.log_format import (
     LEASES_FORMAT,
     MAX_BATCH_TRANSACTIONS,
@@ -366,7 +366,7 @@ def test_entries_arrive_in_order() -> None:
 
 @given(st.binary(max_size=200))
 def test_malformed_entries_and_snapshots_only_raise_wire_errors(data: bytes) -> None:
-    for load in (read_entry, lambda each: StoreMachine().restore(1, each)):
+    for load in (read_entry, lambda each: StoreMachine.from_snapshot(1, each)):
         with contextlib.suppress(WireError, InvariantError):  # it may name a newer format
             load(data)
 
@@ -377,7 +377,9 @@ def test_what_a_newer_release_has_written_stops_the_manager() -> None:
     with pytest.raises(InvariantError, match="install the other managers' release"):
         target.apply(1, store_pb2.StoreEntry(format=LEASES_FORMAT + 1).SerializeToString())
     with pytest.raises(InvariantError, match="install the other managers' release"):
-        target.restore(1, store_pb2.StoreSnapshot(format=LEASES_FORMAT + 1).SerializeToString())
+        StoreMachine.from_snapshot(
+            1, store_pb2.StoreSnapshot(format=LEASES_FORMAT + 1).SerializeToString()
+        )
 
 
 def test_entries_beyond_the_limits_are_rejected() -> None:
@@ -434,7 +436,8 @@ def test_contradictory_snapshots_are_rejected() -> None:
     message = store_pb2.StoreSnapshot.FromString(driver.machines[0].snapshot())
     message.records.add(table=3, object=codec.dumps(net("x", subnet="10.0.1.0/24")))
     before = driver.machines[0].snapshot()
+    store = Store(clock_ns=lambda: 0)
+    store.restore(1, before)
     with pytest.raises(WireError, match="overlaps"):
-        driver.machines[0].restore(9, message.SerializeToString())
-    assert driver.machines[0].snapshot() == before
-    assert driver.machines[0].index == 1
+        store.restore(9, message.SerializeToString())
+    assert (store.index, store.snapshot()) == (1, before)
