@@ -21,6 +21,9 @@ CONTAINER_NAME: Final = "overswarm.container-name"
 MAY_FINISH: Final = "overswarm.may-finish"
 """Service label: a task that exits with status 0, and is not restarted, has succeeded."""
 
+FIRST_NODE: Final = "overswarm.first-node"
+"""Service label that holds the ID of the node to which the service is pinned only for its start."""
+
 _HOST_NAME: Final = re.compile(r"\w[\w.-]{0,252}", re.ASCII)
 
 

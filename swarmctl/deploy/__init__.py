@@ -13,6 +13,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``image_volumes``: adds the volumes that only an image declares.
 - ``data``, ``host_ties``: find a service's data, and what else it needs from one host.
 - ``placement``: keeps services on those nodes.
+- ``pins``: the constraints that do so.
 - ``ties``, ``colocation``: keep services together that share memory, paths or Docker's socket.
 - ``existing_volumes``: handles changed settings of volumes.
 - ``seeding``: lets shared volumes get their images' files before a task writes to them.

@@ -11,6 +11,7 @@ from swarm.images.reference import CONSTRAINT_PREFIX
 from swarm.settings import compose, labels
 from swarmctl.deploy.files import set_file_ids
 from swarmctl.deploy.model import ClusterState
+from swarmctl.deploy.pins import pinned_node
 from swarmctl.deploy.specs import copy_of, labels_of, may_run_on, runs_once
 from swarmctl.engineapi.service_specs import with_defaults
 
@@ -19,6 +20,9 @@ _LABEL: Final = "label "
 
 FOR_NEW_TASKS: Final = frozenset({_LABEL + compose.HEALTH, _LABEL + compose.CONTAINER_NAME})
 """The settings that neither replace tasks nor reach the running ones."""
+
+_DERIVED_LABELS: Final = frozenset({compose.MAY_FINISH, compose.FIRST_NODE})
+"""Labels that follow from the state of the cluster, and are no reason for an update."""
 
 _WITHOUT_RESTART: Final = frozenset({"replicas", "update_config", "rollback_config"})
 
@@ -99,8 +103,10 @@ def _settings(spec: ServiceSpec, cluster: ClusterState) -> dict[str, list[Any]]:
     spec = _normalised(spec, cluster)
     settings: dict[str, list[Any]] = defaultdict(list)
     for key, value in labels_of(spec).items():
-        if key != compose.MAY_FINISH:  # It follows from the state of the tasks, not from the file.
+        if key not in _DERIVED_LABELS:
             settings[_LABEL + key] = [value]
+    if node_id := pinned_node(spec):
+        settings["placement"].append(node_id)
     for entry in spec.task.container.env:
         settings[f"variable {entry.partition('=')[0]}"] = [entry]
     for message in (spec, spec.task, spec.task.container):

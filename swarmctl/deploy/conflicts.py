@@ -295,6 +295,7 @@ def _check_replacement(spec: ServiceSpec, deployed: ServiceSpec, report: Report)
     for label in sorted(set(labels_of(deployed)) - set(labels_of(spec))):
         if label.startswith("overswarm.") and label not in {
             compose.CONTAINER_NAME,
+            compose.FIRST_NODE,
             compose.MAY_FINISH,
         }:
             report.warn(f"it loses the label {label}, which the file does not set")

@@ -15,8 +15,10 @@ from swarm.docker.convert import Json
 from swarm.model import Node
 from swarm.reports.facts import InventoryFacts
 from swarm.reports.rollout import RolloutReport
+from swarm.settings.compose import FIRST_NODE
 from swarm.settings.policy import STACK_LABEL
-from swarmctl.deploy.specs import may_run_on, pinned_node, stack_of
+from swarmctl.deploy.pins import pinned_node
+from swarmctl.deploy.specs import may_run_on, stack_of
 from swarmctl.text import listed
 
 IMAGE_LABEL: Final = "com.docker.stack.image"
@@ -232,7 +234,6 @@ class StackService:
         dependencies: its ``depends_on`` entries, by the names of the services in the swarm.
         notes: decisions of the translation that the plan shows.
         data_nodes: the IDs of the nodes that already have data for it.
-        first_node: the ID of the node to which it is pinned only until that is its home.
         new_home: the ID of the node that has its volumes, if its recorded home is another.
         replaces: the leftover services that ``--prune`` must remove before it is submitted.
         waits_for: the services that must be submitted before it, because they give up a port.
@@ -245,12 +246,16 @@ class StackService:
     dependencies: dict[str, Json]
     notes: list[str] = field(default_factory=list)
     data_nodes: set[str] = field(default_factory=set)
-    first_node: str = ""
     new_home: str = ""
     replaces: set[str] = field(default_factory=set)
     waits_for: set[str] = field(default_factory=set)
     resumes: bool = False
     released_slots: dict[int, str] = field(default_factory=dict)
+
+    @property
+    def first_node(self) -> str:
+        """The ID of the node to which it is pinned only until that is its home, if any."""
+        return self.spec.annotations.labels.get(FIRST_NODE, "")
 
     @property
     def name(self) -> str:

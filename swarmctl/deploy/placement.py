@@ -22,11 +22,10 @@ from swarmctl.deploy.data import local_data, locate_data, may_leave_data, named_
 from swarmctl.deploy.host_ties import host_address, host_need, is_for_several_hosts, project_path
 from swarmctl.deploy.lifecycle import replicas_of
 from swarmctl.deploy.model import ClusterState, Project, Stack, StackService
-from swarmctl.deploy.specs import PIN, is_global, is_job, labels_of, may_run_on, runs_once
+from swarmctl.deploy.pins import pin, remove_first_pin
+from swarmctl.deploy.specs import is_global, is_job, labels_of, may_run_on, runs_once
 from swarmctl.text import listed
 
-_FIRST_PIN: Final = "node.id == "
-"""Prefix of a pin that only chooses a service's first node. The spaces tell it from the others."""
 _NAMES_NODE: Final = re.compile(r"\s*node\.(id|hostname)\s*==", re.IGNORECASE)
 
 
@@ -97,16 +96,9 @@ def pin_for_good(
     stack: Stack, cluster: ClusterState, service: StackService, node_id: str, reason: str
 ) -> None:
     """Pin a service permanently to one of its allowed nodes."""
-    remove_first_pin(service.spec, service.first_node)
-    service.first_node = ""
+    remove_first_pin(service.spec)
     if not _names_node(service.spec):
         _apply(stack, cluster, service, _Choice({node_id}, reason))
-
-
-def remove_first_pin(spec: ServiceSpec, node_id: str) -> None:
-    """Remove the constraint that has made a service start on a node."""
-    constraints = spec.task.placement.constraints
-    constraints[:] = [text for text in constraints if text != _FIRST_PIN + node_id]
 
 
 def is_available(node: Node) -> bool:
@@ -280,7 +272,8 @@ def _apply(stack: Stack, cluster: ClusterState, service: StackService, choice: _
     elif not may_run_on(service.spec, node):
         report.refuse(f"{choice.reason} on {hostnames}, which its constraints exclude: change them")
     else:
-        _pin(service, node.id, is_for_start=choice.is_for_start)
+        if not _names_node(service.spec):
+            pin(service.spec, node.id, is_temporary=choice.is_for_start)
         is_sticky = is_on(labels_of(service.spec), STICKY_LABEL) and local_data(service.spec)
         if is_sticky and cluster.homes.get(service.name, choice.nodes) != choice.nodes:
             service.new_home = node.id
@@ -290,11 +283,3 @@ def _apply(stack: Stack, cluster: ClusterState, service: StackService, choice: _
             report.warn(
                 f"it can start only on {hostnames}, which is down, disconnected, paused or drained"
             )
-
-
-def _pin(service: StackService, node_id: str, *, is_for_start: bool) -> None:
-    if _names_node(service.spec):
-        return
-    service.spec.task.placement.constraints.append((_FIRST_PIN if is_for_start else PIN) + node_id)
-    if is_for_start:
-        service.first_node = node_id

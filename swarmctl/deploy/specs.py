@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import MutableMapping, Sequence
-from typing import Final
 
 from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
 from swarm.api.overswarm.v1.scheduler_pb2 import Process
@@ -11,9 +10,6 @@ from swarm.contract import PROCESS_KIND, SCHEDULE_LABEL
 from swarm.model import Node
 from swarm.scheduler.constraints import satisfies
 from swarm.settings.policy import STACK_LABEL
-
-PIN: Final = "node.id=="
-"""Prefix of the constraint by which a deployment keeps a service on one node."""
 
 
 def labels_of(spec: ServiceSpec) -> MutableMapping[str, str]:
@@ -56,14 +52,6 @@ def runs_once(spec: ServiceSpec) -> bool:
 def may_run_on(spec: ServiceSpec, node: Node) -> bool:
     """Return whether a node meets a service's constraints."""
     return satisfies(spec.task.placement.SerializeToString(), node)
-
-
-def pinned_node(spec: ServiceSpec) -> str:
-    """Return the ID of the node to which a deployment has pinned a service for good, if any."""
-    for constraint in spec.task.placement.constraints:
-        if constraint.startswith(PIN):
-            return constraint.removeprefix(PIN)
-    return ""
 
 
 def copy_of(spec: ServiceSpec) -> ServiceSpec:

@@ -25,9 +25,9 @@ from swarmctl.cli.services.rollouts import read_rollout
 from swarmctl.deploy.changes import as_update, changed_settings
 from swarmctl.deploy.files import new_files, set_file_ids
 from swarmctl.deploy.model import ClusterState, FileName, Stack, StackService
-from swarmctl.deploy.placement import remove_first_pin
+from swarmctl.deploy.pins import pinned_node, remove_first_pin
 from swarmctl.deploy.plan import Action, Step
-from swarmctl.deploy.specs import copy_of, pinned_node, runs_once
+from swarmctl.deploy.specs import copy_of, runs_once
 
 
 def create_prerequisites(api: Api, stack: Stack, cluster: ClusterState) -> None:
@@ -61,7 +61,7 @@ def remove_first_pins(api: Api, steps: Iterable[Step], cluster: ClusterState) ->
         is_home = cluster.homes.get(service.name) == {service.first_node}
         if step.action is Action.CREATE and deployed is not None and is_home:
             spec = copy_of(deployed.spec)
-            remove_first_pin(spec, service.first_node)
+            remove_first_pin(spec)
             version = deployed.meta.version.index
             api.call(
                 "POST",

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from swarmctl.deploy.model import Container
-from swarmctl.deploy.specs import pinned_node
+from swarmctl.deploy.pins import pinned_node
 from swarmctl.deploy.translate import translate
 
 pytestmark = pytest.mark.long

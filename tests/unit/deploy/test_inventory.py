@@ -15,9 +15,10 @@ from swarm.model import (
     PluginDescription,
 )
 from swarm.reports.facts import InventoryFacts, ListenerFacts, VolumeFacts
+from swarm.settings.compose import FIRST_NODE
 from swarmctl.deploy.model import Project
+from swarmctl.deploy.pins import pinned_node, remove_first_pin
 from swarmctl.deploy.plan import describe, plan
-from swarmctl.deploy.specs import pinned_node
 from swarmctl.deploy.translate import complete, translate
 
 DATA = {"volumes": [{"type": "volume", "source": "data", "target": "/data"}]}
@@ -77,6 +78,27 @@ def test_a_new_volume_starts_here_and_is_not_pinned_for_good(cluster, deployed):
     assert (only(stack).first_node, pinned_node(only(stack).spec)) == ("m1", "")
     later = deploy(having(deployed(stack), "m1"), db=DATA)
     assert not only(later).spec.task.placement.constraints
+
+
+def test_the_label_makes_a_pin_temporary_however_it_is_spelt(cluster):
+    spec = only(deploy(cluster, db=DATA)).spec
+    assert spec.annotations.labels[FIRST_NODE] == "m1"
+    spec.task.placement.constraints[:] = ["node.id==m1", "node.role==manager"]
+    assert pinned_node(spec) == ""
+    remove_first_pin(spec)
+    assert spec.task.placement.constraints == ["node.role==manager"]
+    assert FIRST_NODE not in spec.annotations.labels
+
+
+def test_a_temporary_pin_keeps_the_form_of_earlier_releases(cluster, deployed):
+    """They must not take it for a permanent one, and theirs must not cause an update."""
+    stack = deploy(cluster, db=DATA)
+    assert only(stack).spec.task.placement.constraints == ["node.id == m1"]
+    del only(stack).spec.annotations.labels[FIRST_NODE]
+    state = replace(having(deployed(stack), "m1"), homes={})
+    again = deploy(state, db=DATA)
+    assert only(again).first_node == "m1"
+    assert [step.action for step in plan(again, state)] == ["keep"]
 
 
 @pytest.mark.parametrize(
