@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import gc
+import importlib
 import os
 import sys
-from typing import Any, Final
+from typing import Final
 
 GC_THRESHOLDS: Final = (50_000, 20, 50)
 """Garbage collection thresholds for daemons, which are higher than Python's defaults.
@@ -18,11 +19,15 @@ scanning them takes a quarter of the time of a write.
 def prepare() -> None:
     """Tune the garbage collector and disable unused library features. Call before importing."""
     gc.set_threshold(*GC_THRESHOLDS)
-    modules: dict[str, Any] = sys.modules
-    modules["rich"] = None  # structlog would import it to colour tracebacks, which takes 4 MiB
     # gRPC reads this when it is imported. Its fork handlers are not needed, because children only
     # call exec.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+    # structlog loads rich whenever it is installed, which takes 4 MiB, and has no option against
+    # that. A None entry makes an import fail, so rich is hidden for this one import.
+    if "rich" not in sys.modules:
+        sys.modules["rich"] = None  # type: ignore[assignment]
+        importlib.import_module("structlog")
+        del sys.modules["rich"]
 
 
 def imported() -> None:
