@@ -60,13 +60,10 @@ def test_a_change_without_a_notification_is_repaired_after_the_last_skip(
     world.attach(one, net, "10.0.1.2/24")
     world.attach(two, net, "10.0.1.3/24")
     world.gossip()
-    # The kernel reports the state of a new link up to a second late, which ends the skipping.
-    for _ in range(20):
-        world.gossip()
-        make_quiet(one)
-        one.in_worker(remove_peer, net.id, ipaddress.ip_address("10.0.1.3"))
-        one.call(dataplanes.plane_nft, net.id, "flush set netdev overswarm macs")
-        one.in_worker(notifications.consume)
-        if (checks := checks_until_repair(one)) > MAX_SKIPS:
-            break
-    assert checks == MAX_SKIPS + 1
+    # The kernel reports the state of a new link up to a second late, which would end the skipping.
+    one.in_worker(notifications.ignore_link_states)
+    make_quiet(one)
+    one.in_worker(remove_peer, net.id, ipaddress.ip_address("10.0.1.3"))
+    one.call(dataplanes.plane_nft, net.id, "flush set netdev overswarm macs")
+    one.in_worker(notifications.consume)
+    assert checks_until_repair(one) == MAX_SKIPS + 1
