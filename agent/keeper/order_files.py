@@ -46,7 +46,9 @@ def stop_signals(run_dir: Path) -> dict[str, float]:
     """Return the monotonic times at which tasks were sent their stop signal, by task ID."""
     try:
         lines = (run_dir / STOPPED_TASKS).read_text(errors="replace").splitlines()
-    except OSError:
+    except OSError as error:
+        if not isinstance(error, FileNotFoundError):
+            log.warning("task.stops.unreadable", reason=str(error))
         return {}
     times: dict[str, float] = {}
     for line in lines:
