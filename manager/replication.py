@@ -210,3 +210,8 @@ class QuorumLostError(UnavailableError):
 
 class DroppedError(UnavailableError):
     """A call had no effect, because of overload or because another log entry replaced it."""
+
+
+def first_exception(error: BaseException) -> BaseException:
+    """Return the exception that stopped a log's tasks, from any depth of exception groups."""
+    return first_exception(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error

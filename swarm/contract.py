@@ -246,6 +246,9 @@ SHORT_ID: Final = 12
 MESH_DEVICE: Final = "ovmesh0"
 """The host's end of the link to the ingress network's router."""
 
+CPU_PERIOD: Final = 100_000
+"""The scheduler period to which a container's CPU quota applies, in microseconds."""
+
 NOT_IN_SWARM: Final = "This node is not part of a swarm"
 
 MAX_MTU: Final = 65535

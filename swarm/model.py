@@ -713,6 +713,11 @@ class Node:
     attachments: tuple[NetworkAttachment, ...] = ()
     vxlan_udp_port: int = 0
 
+    @property
+    def hostname(self) -> str:
+        """The node's host name, which is empty until the node has described itself."""
+        return self.description.hostname if self.description else ""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobStatus:

@@ -28,6 +28,7 @@ from agent.nft.table import Chain, Table, change_commands, delete_commands, repl
 from swarm.errors import HostError
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Listing, Nftables, NftablesError
+from swarm.linux.userns import set_buffer
 
 ADDRESS: Final = "127.0.0.11"
 ON_OVERLAY: Final = "overlay:"
@@ -35,7 +36,6 @@ ON_OVERLAY: Final = "overlay:"
 RECEIVE_BUFFER: Final = 1 << 20
 """Receive buffer size in bytes, for queries that arrive while the event loop is busy."""
 
-_SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h; goes beyond net.core.rmem_max
 _TABLE: Final = "ip overswarm_dns"
 _MARK: Final = 0x6F76646E
 """Packet mark of the queries that are forwarded from inside a container."""
@@ -162,10 +162,7 @@ def _bind(kind: socket.SocketKind, port: int) -> socket.socket:
         if kind == socket.SOCK_STREAM:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         else:
-            try:
-                sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER)
-            except PermissionError:  # In a user namespace, net.core.rmem_max limits the size.
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
+            set_buffer(sock, socket.SO_RCVBUF, RECEIVE_BUFFER)
         try:
             sock.bind((ADDRESS, port))
         except OSError:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from agent.engines.docker import PING_SECONDS, Docker
+from agent.linux.init_process import CONTAINER_ID
 from agent.processes import readable
 from swarm.docker import process
 from swarm.linux import libc
@@ -24,8 +24,6 @@ from swarm.util.disk import on_disk
 MOUNT_ATTEMPTS: Final = 100
 MOUNT_PAUSE: Final = 0.002
 """Seconds between two checks whether dockerd has mounted a namespace on its new file."""
-
-_CONTAINER_ID: Final = re.compile(r"[0-9a-f]{64}")
 
 
 async def watch(docker: Docker, created: Callable[[Path], object]) -> None:
@@ -74,6 +72,6 @@ def _container_with(namespace: str) -> str:
         with contextlib.suppress(OSError):
             if str(Path(f"/proc/{pid}/ns/net").readlink()) != namespace:
                 continue
-            if ids := _CONTAINER_ID.findall(Path(f"/proc/{pid}/cgroup").read_text()):
+            if ids := CONTAINER_ID.findall(Path(f"/proc/{pid}/cgroup").read_text()):
                 return str(ids[-1])
     return ""

@@ -33,14 +33,13 @@ from agent.gossip.swim.security import GossipKey
 from agent.gossip.swim.transport import Packet, StreamRequest
 from agent.gossip.swim.wire import MemberState
 from swarm.errors import HostError, InvariantError, WireError
+from swarm.linux.userns import set_buffer
 from swarm.net.sockets import limit_segments
 
 RECEIVE_BUFFER: Final = 4 << 20
 SEND_BUFFER: Final = 4 << 20  # Datagrams for an unreachable neighbour occupy it for seconds.
 MAX_DATAGRAM: Final = 1 << 16
 MAX_READS: Final = 256  # Maximum number of datagrams read in one step.
-_SO_SNDBUFFORCE: Final = 32
-_SO_RCVBUFFORCE: Final = 33
 REPORT_INTERVAL: Final = 60.0
 LINGER: Final = 1.0  # Seconds for which a node keeps responding after it has left.
 _ROUNDING: Final = 0.00049
@@ -411,12 +410,9 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
     datagrams = socket.socket(family, socket.SOCK_DGRAM)
     streams.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     limit_segments(streams)
-    try:  # Only root may exceed the host's limit, which holds about a hundred datagrams.
-        datagrams.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER)
-        datagrams.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, SEND_BUFFER)
-    except PermissionError:
-        datagrams.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER)
-        datagrams.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
+    # The default size holds only about a hundred datagrams.
+    set_buffer(datagrams, socket.SO_RCVBUF, RECEIVE_BUFFER)
+    set_buffer(datagrams, socket.SO_SNDBUF, SEND_BUFFER)
     try:
         for sock in (streams, datagrams):
             sock.setblocking(False)

@@ -17,7 +17,7 @@ POLL: Final = 0.1
 NULL_SIGNAL: Final = "0"
 """A stop signal that the process does not receive."""
 
-_CONTAINER_ID: Final = re.compile(r"[0-9a-f]{64}")
+CONTAINER_ID: Final = re.compile(r"[0-9a-f]{64}")
 
 
 class InitProcess:
@@ -46,7 +46,7 @@ class InitProcess:
     @classmethod
     def find(cls, container_id: str) -> InitProcess | None:
         """Find a container's init process by scanning /proc. This call blocks."""
-        if not _CONTAINER_ID.fullmatch(container_id):
+        if not CONTAINER_ID.fullmatch(container_id):
             return None  # a shorter string could match another container
         candidates = []
         for path in Path("/proc").iterdir():

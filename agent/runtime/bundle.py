@@ -37,7 +37,7 @@ from agent.runtime.spec import (
     encode_spec,
 )
 from agent.runtime.user import User, find_user
-from swarm.contract import CONTAINER_PATH
+from swarm.contract import CONTAINER_PATH, CPU_PERIOD
 from swarm.errors import ConflictError, HostError
 from swarm.linux import cgroups, libc
 from swarm.util.files import private_directory, read_json, replace_file
@@ -50,7 +50,6 @@ STORAGE_SIZE: Final = "20%"
 MAX_ARGUMENT: Final = 128 * 1024
 """The kernel's size limit for one command-line argument, in bytes (``MAX_ARG_STRLEN``)."""
 
-CPU_PERIOD: Final = 100_000
 MIN_CPU_QUOTA: Final = 1_000
 """The smallest CPU quota that the kernel accepts, in microseconds."""
 

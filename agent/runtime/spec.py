@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Final
 
+from agent.linux.init_process import CONTAINER_ID
 from swarm.errors import InvalidArgumentError
 from swarm.util.files import from_json
 
@@ -21,7 +22,6 @@ The kernel does not accept much longer command lines anyway.
 MIN_MEMORY: Final = 6 << 20
 """Smallest memory limit in bytes, as in Docker. With less, no command could start."""
 
-_ID: Final = re.compile(r"[0-9a-f]{64}")
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}")
 _HOSTNAME: Final = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9.-]{0,61}[a-zA-Z0-9])?")
 _WORD: Final = re.compile(r"[^\s\0]{1,255}")
@@ -138,7 +138,7 @@ def validate(spec: ContainerSpec) -> None:
     Raises:
         InvalidArgumentError: the spec is invalid.
     """
-    if not _ID.fullmatch(spec.id):
+    if not CONTAINER_ID.fullmatch(spec.id):
         raise InvalidArgumentError("a container id must have 64 hex digits")
     if not _NAME.fullmatch(spec.name):
         raise InvalidArgumentError(

@@ -16,14 +16,12 @@ from agent.engines.detect import EngineVersion
 from agent.tasks.spec import has_restricted_host_port, resource_variables, task_labels
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.contract import CPU_PERIOD
 from swarm.docker.convert import to_json
 from swarm.docker.task_templates import expand_container
 from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
 from swarm.model import NodeDescription, Platform, PortProtocol, PublishMode, Task
 from swarm.settings import compose, devices
-
-CPU_PERIOD: Final = 100_000
-"""The scheduler period to which a container's CPU quota applies, in microseconds."""
 
 # The first Docker API versions that support these mount options. Older engines silently ignore
 # them, and would mount something other than what the user asked for.

@@ -89,8 +89,7 @@ def check_platform(network: Network, node: Node) -> None:
     """
     platform = node.description.platform if node.description else None
     if platform is not None and platform.os.lower() == "windows" and is_encrypted(network):
-        hostname = node.description.hostname if node.description else ""
-        name = hostname or node.id
+        name = node.hostname or node.id
         raise PreconditionError(
             f"node {name} runs Windows, which does not support the encrypted network"
             f" {network.spec.annotations.name}: use a Linux node, or a network without --opt"

@@ -460,8 +460,7 @@ def _check_node(tx: Transaction, node_id: str) -> bool:
             "place the task on a node of this cluster",
             node_id=node_id,
         )
-    hostname = node.description.hostname if node.description else ""
-    name = hostname or node.id
+    name = node.hostname or node.id
     if not meaning_of(node).takes_orders:
         why = f" ({node.status.message})" if node.status.message else ""
         raise _refused(

@@ -24,6 +24,7 @@ from manager.replication import (
     QuorumLostError,
     SavedState,
     StateMachine,
+    first_exception,
 )
 from swarm.errors import InvariantError, PreconditionError, SwarmError, UnavailableError
 from swarm.util.disk import on_disk
@@ -104,7 +105,7 @@ class EtcdLog:
                 tasks.create_task(self._take_snapshots())
                 tasks.create_task(self._group.run())
         except BaseExceptionGroup as group:
-            self._stopped = _first_cause(group)
+            self._stopped = first_exception(group)
             raise self._stopped from group
         except BaseException as cause:
             self._stopped = cause
@@ -380,10 +381,3 @@ def _resolve(reader: asyncio.Future[int], result: int | SwarmError) -> None:
         reader.set_result(result)
     else:
         reader.set_exception(result)
-
-
-def _first_cause(group: BaseExceptionGroup) -> BaseException:
-    cause: BaseException = group
-    while isinstance(cause, BaseExceptionGroup):
-        cause = cause.exceptions[0]
-    return cause

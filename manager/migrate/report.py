@@ -96,8 +96,7 @@ def describe(
 
 
 def hostname_of(node: Node) -> str:
-    hostname = node.description.hostname if node.description else ""
-    return hostname or node.id
+    return node.hostname or node.id
 
 
 def _node(node: Node, manager_addr: str) -> dict[str, Any]:

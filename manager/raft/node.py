@@ -36,7 +36,14 @@ from manager.raft.patience import MAX_DELAY, Patience
 from manager.raft.ready import Ready, WriteBatch
 from manager.raft.storage import RaftStorage
 from manager.raft.transport import RaftTransport
-from manager.replication import DroppedError, LogStatus, QuorumLostError, RemovedError, StateMachine
+from manager.replication import (
+    DroppedError,
+    LogStatus,
+    QuorumLostError,
+    RemovedError,
+    StateMachine,
+    first_exception,
+)
 from swarm.errors import InvariantError, SwarmError, UnavailableError
 
 T = TypeVar("T")
@@ -172,7 +179,7 @@ class RaftNode:
                     # A cancelled write still runs on the thread; close the files after it.
                     disk.submit(self._storage.close).result()
         except BaseExceptionGroup as group:
-            self._stopped = _first_cause(group)
+            self._stopped = first_exception(group)
             raise self._stopped from group
         except BaseException as cause:
             self._stopped = cause
@@ -618,10 +625,3 @@ def _old_copy(why: str) -> StateLostError:
         f"This manager's raft state was restored from an old copy ({why}). It is not used, because "
         "it lacks entries that this manager has acknowledged. Remove it and join again."
     )
-
-
-def _first_cause(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    cause: BaseException = group
-    while isinstance(cause, BaseExceptionGroup):
-        cause = cause.exceptions[0]
-    return cause

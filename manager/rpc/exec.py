@@ -288,7 +288,7 @@ def _checked(opened: StreamOpen) -> StreamOpen:
 def _require_exec_host(view: View, task: Task) -> str:
     """Return the host name of a task's node, or raise if the node cannot run exec commands."""
     node = view.nodes.require(task.node_id)
-    hostname = (node.description and node.description.hostname) or node.id
+    hostname = node.hostname or node.id
     where = f"task {task_name(task)} is on node {hostname}"
     if not meaning_of(node).runs_tasks:
         raise UnavailableError(f"{where}, which is down")

@@ -573,7 +573,7 @@ def _file_keys(container: bytes | None) -> tuple[IndexKey, ...]:
 def name_of(item: StoreObject) -> str:
     """Return an object's name, or the host name if it is a node."""
     if isinstance(item, Node):
-        return item.description.hostname if item.description else ""
+        return item.hostname
     if isinstance(item, Task):
         return item.annotations.name
     if isinstance(item, StoredLease):

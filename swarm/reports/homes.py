@@ -30,7 +30,7 @@ class HomeStatus(NamedTuple):
 def status_of(home: SlotHome, nodes: Collection[Node]) -> HomeStatus:
     """Return the status of a sticky slot's home node, given all nodes of the cluster."""
     node = next((node for node in nodes if node.id == home.node_id), None)
-    known_name = _hostname(node) if node else home.hostname
+    known_name = node.hostname if node else home.hostname
     hostname = known_name or home.node_id
     release = f"swarm service release {home.service}.{home.slot}"
     if node is None or node.status.state is NodeState.DOWN:
@@ -39,7 +39,7 @@ def status_of(home: SlotHome, nodes: Collection[Node]) -> HomeStatus:
         for other in nodes:
             is_newer = (other.meta.created_at or 0) >= joined_at
             is_up = other.status.state is not NodeState.DOWN
-            if _hostname(other) == hostname and is_newer and is_up:
+            if other.hostname == hostname and is_newer and is_up:
                 namesakes.append(other.id)
         if len(namesakes) == 1:
             advice = f"if it still has its volumes, run '{release} --to {namesakes[0]}'"
@@ -58,7 +58,3 @@ def _problem(node: Node | None) -> str:
     if node.spec.availability is not NodeAvailability.ACTIVE:
         return "is drained" if node.spec.availability is NodeAvailability.DRAIN else "is paused"
     return ""
-
-
-def _hostname(node: Node) -> str:
-    return node.description.hostname if node.description else ""

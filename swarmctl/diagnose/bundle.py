@@ -173,7 +173,7 @@ def _nodes(client: Client) -> Any:
     return [
         {
             "id": node.id,
-            "name": node.description.hostname if node.description else "",
+            "name": node.hostname,
             "role": node.role.name,
             "availability": node.spec.availability.name,
             "state": node.status.state.name,

@@ -33,7 +33,7 @@ def judge_images(listing: ListImagesResponse, facts: ClusterFacts) -> Iterator[C
     leaving = set()
     for node in facts.nodes.values():
         if node.spec.desired_role is NodeRole.WORKER:
-            leaving.add((node.description.hostname if node.description else "") or node.id)
+            leaving.add(node.hostname or node.id)
     is_complete = True
     for image in listing.images:
         if not image.services or len(image.managers) >= listing.manager_count:

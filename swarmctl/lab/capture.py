@@ -14,6 +14,7 @@ from typing import Final, Self
 from swarm.contract import VXLAN_PORT
 from swarm.errors import HostError
 from swarm.linux.netns import in_netns
+from swarm.linux.userns import set_buffer
 from swarmctl.lab.hosts import port_name
 from swarmctl.lab.state import LabState
 
@@ -22,7 +23,6 @@ SNAPSHOT_LENGTH: Final = 128
 """Number of bytes captured per frame. The Ethernet, IPv6, UDP and VXLAN headers take 70."""
 
 _ETH_P_ALL = 3
-_SO_RCVBUFFORCE = 33
 _SOL_PACKET = 263
 _PACKET_STATISTICS = 6
 _ESP = 50
@@ -119,7 +119,7 @@ class Capture:
                     socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL)
                 )
             with receiver:
-                receiver.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, BUFFER_SIZE)
+                set_buffer(receiver, socket.SO_RCVBUF, BUFFER_SIZE)
                 receiver.bind((self._interface, 0))
                 self._started.set()
                 self._read(receiver)

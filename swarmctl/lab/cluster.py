@@ -296,8 +296,7 @@ class Lab:
                 states["error"] = str(error)
                 return False
             for node in nodes:
-                hostname = node.description.hostname if node.description else ""
-                states[hostname or node.id] = node.status.state.name.lower()
+                states[node.hostname or node.id] = node.status.state.name.lower()
             return sum(node.status.state is NodeState.READY for node in nodes) >= count
 
         processes.wait_until(

@@ -34,12 +34,8 @@ PINGS: Final = 30
 """Number of pings sent, at five per second, while a process is killed and restarted."""
 
 
-class DockerDemo(Demo):
-    introduction = (
-        "This demo connects the containers of stock Docker engines. The hosts are network"
-        " namespaces on this machine:\n"
-        "m1, w1 and w2 run a swarm daemon and a Docker engine, d1 and d2 only an engine."
-    )
+class EngineDemo(Demo):
+    """A demo whose hosts run Docker engines."""
 
     def __init__(self, lab: Lab, console: Console) -> None:
         super().__init__(lab, console)
@@ -49,6 +45,14 @@ class DockerDemo(Demo):
     def close(self) -> None:
         destroy_engines(self._engines.values())
         super().close()
+
+
+class DockerDemo(EngineDemo):
+    introduction = (
+        "This demo connects the containers of stock Docker engines. The hosts are network"
+        " namespaces on this machine:\n"
+        "m1, w1 and w2 run a swarm daemon and a Docker engine, d1 and d2 only an engine."
+    )
 
     def steps(self) -> Steps:
         return (

@@ -9,34 +9,23 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from rich.console import Console
 from rich.markup import escape
 
-from swarmctl.lab.cluster import Lab
-from swarmctl.lab.demo import Demo, DemoFailedError, Steps
-from swarmctl.lab.demo_docker import SERVICE
-from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, require_engine, start_engines
+from swarmctl.lab.demo import DemoFailedError, Steps
+from swarmctl.lab.demo_docker import SERVICE, EngineDemo
+from swarmctl.lab.engine import IMAGE, DockerEngine, start_engines
 from swarmctl.lab.processes import wait_until
 
 HOSTS: Final = ("m1", "m2", "m3")
 STEP_TIMEOUT: Final = 180.0
 
 
-class MigrateDemo(Demo):
+class MigrateDemo(EngineDemo):
     introduction = (
         "This demo takes over a running Docker swarm. Its hosts m1, m2 and m3 are network"
         " namespaces on this machine,\n"
         "each with a stock Docker engine and an idle swarm daemon."
     )
-
-    def __init__(self, lab: Lab, console: Console) -> None:
-        super().__init__(lab, console)
-        require_engine()
-        self._engines: dict[str, DockerEngine] = {}
-
-    def close(self) -> None:
-        destroy_engines(self._engines.values())
-        super().close()
 
     def steps(self) -> Steps:
         return (

@@ -99,8 +99,7 @@ def next_steps(nodes: list[Node], record: Record) -> list[tuple[str, str, str]]:
 
 
 def name_of(node: Node) -> str:
-    hostname = node.description.hostname if node.description else ""
-    return hostname or node.id
+    return node.hostname or node.id
 
 
 def runs_our_agent(node: Node) -> bool:

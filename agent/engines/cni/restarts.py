@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import re
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -20,6 +19,7 @@ import structlog
 
 from agent.engines.cni import plugin
 from agent.engines.restarts import ATTEMPTS, after_outages
+from agent.linux.init_process import CONTAINER_ID
 from agent.processes import UNPROTECTED, output
 from agent.session.service import Session
 from swarm.errors import HostError, SwarmError
@@ -34,7 +34,6 @@ A limit is needed because Kubernetes uses a new ID for every retry.
 MAX_PARALLEL: Final = 4
 PODMAN_TIMEOUT: Final = 120.0
 
-_ID: Final = re.compile(r"[0-9a-f]{64}")
 _SYSTEMD_VARIABLES: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "LISTEN_")
 """Prefixes of the environment variables that are not passed on to Podman.
 
@@ -58,7 +57,9 @@ class RefusedContainers:
 
     def ids(self) -> list[str]:
         try:
-            return [path.name for path in self._directory.iterdir() if _ID.fullmatch(path.name)]
+            return [
+                path.name for path in self._directory.iterdir() if CONTAINER_ID.fullmatch(path.name)
+            ]
         except OSError:
             return []
 

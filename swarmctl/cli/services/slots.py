@@ -139,6 +139,5 @@ def rebalance(api: Api, client: Client, name: str, dry_run: bool, wait: bool, qu
 def _hostnames(client: Client) -> dict[str, str]:
     names = {}
     for node in client.nodes():
-        hostname = node.description.hostname if node.description else ""
-        names[node.id] = hostname or node.id
+        names[node.id] = node.hostname or node.id
     return names
