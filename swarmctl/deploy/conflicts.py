@@ -107,7 +107,7 @@ def _check_writers(stack: Stack, cluster: ClusterState) -> None:
 
 
 def _remote_writers(cluster: ClusterState, node_ids: set[str]) -> dict[str, tuple[str, str]]:
-    """Return a container on some nodes that writes to each volume, and how to stop it."""
+    """Map each volume on the given nodes to a container that writes to it, and a remedy."""
     writers = {}
     for node_id in node_ids & cluster.inventories.keys():
         for volume in cluster.inventories[node_id].volumes:
