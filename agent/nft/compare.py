@@ -79,16 +79,13 @@ def difference(table: Table, listing: Listing | None, elements: Elements | None 
     Raises:
         HostError: the kernel refused.
     """
-    if listing is None or any(item.get("table", {}).get("flags") for item in listing):  # dormant
+    if listing is None or is_dormant(listing):
         return "table"
-    hooks = {}
-    for item in listing:
-        chain = item.get("chain")
-        if chain and (chain["name"] in table.chains or not table.user_chain):
-            hooks[chain["name"]] = tuple(
-                chain.get(key) for key in ("type", "hook", "prio", "policy")
-            )
-    if hooks != {name: _hook(chain) for name, chain in table.chains.items()}:
+    chains = {item["chain"]["name"]: item["chain"] for item in listing if "chain" in item}
+    has_others = not table.user_chain and chains.keys() - table.chains.keys()
+    if has_others or not all(
+        name in chains and has_hook(chains[name], chain) for name, chain in table.chains.items()
+    ):
         return "chains"
     if _rules(table, listing) != _expected_rules(table):
         return "rules"
@@ -113,6 +110,15 @@ def listed_elements(listing: Listing) -> Elements:
         else:
             elements[listed["name"]] = {_text(key): "" for key in entries}
     return elements
+
+
+def is_dormant(listing: Listing) -> bool:
+    return any(item.get("table", {}).get("flags") for item in listing)
+
+
+def has_hook(listed: dict[str, Any], chain: Chain) -> bool:
+    """Return whether a listed chain has the type, hook, priority and policy of ``chain``."""
+    return tuple(listed.get(key) for key in ("type", "hook", "prio", "policy")) == _hook(chain)
 
 
 def _hook(chain: Chain) -> tuple[object, ...]:

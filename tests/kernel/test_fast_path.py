@@ -89,7 +89,7 @@ def _stay_inside_ipsec(world: Overlay, network: Any, *, in_udp: bool) -> None:
     assert not _forgery_arrives(site, SECRET)
     assert site.two.call(dataplanes.encryption).dropped_in > 0
     assert not _forgery_arrives(site, PLAIN)
-    site.two.sh("nft flush chain inet overswarm-ipsec input")
+    site.two.sh("nft flush chain inet overswarm-ipsec input-guard")
     assert _forgery_arrives(site, SECRET), "only the guard has stopped it"
 
     # A cached packet keeps its socket, with that socket's owner, mark and IPsec policy. The host

@@ -34,10 +34,10 @@ from agent.linux import ethtool, rtnetlink
 from agent.linux.netlink import Message, NetlinkError
 from agent.linux.rtnetlink import LOOPBACK, NTF_EXT_LEARNED, NUD_NOARP, RouteSocket
 from agent.linux.sysctl import IpSysctls
-from agent.nft import Table, direct
+from agent.nft import Table, compare, direct, rewrite
 from swarm.errors import ConflictError, HostError, InvalidArgumentError, InvariantError
 from swarm.linux.netns import in_netns, open_netns, own_netns, same_netns
-from swarm.linux.nftables import Nftables
+from swarm.linux.nftables import Nftables, NftablesError
 
 _BATCHES: Final = {
     objects.PlannedTable: "nftables",
@@ -90,8 +90,9 @@ def execute(
         ):
             batch = list(group)
             if kind == "nftables":
-                _change_nftables(nft, batch)
-                on_transaction()
+                if not _rewrite_tables(nft, batch, on_transaction):
+                    _change_nftables(nft, batch)
+                    on_transaction()
             elif kind == "ipsec":
                 ipsec.apply(settings, batch)
             elif kind == "netlink":
@@ -103,16 +104,57 @@ def execute(
                     _execute(operation, netlink, sysctls, host)
 
 
+def _rewrite_tables(
+    nft: Nftables, batch: Sequence[Operation], on_transaction: Callable[[], None]
+) -> bool:
+    """Execute a batch that replaces tables, rewriting these in place; return whether that worked.
+
+    It does not if another program has changed a table's hooks, or the types of its sets.
+    """
+    rewrites = {}
+    for operation in batch:
+        item = operation.object
+        if isinstance(item, objects.PlannedTable) and _replaces(operation):
+            listing = compare.read(nft, Table(name=item.definition.name))
+            if transactions := rewrite.in_place(item.definition, listing):
+                rewrites[item.key] = transactions
+    if not rewrites:
+        return False
+    change = []
+    cleanup = []
+    for operation in batch:
+        if operation.object.key in rewrites:
+            first, second = rewrites[operation.object.key]
+            change += first
+            cleanup += second
+        else:
+            change.append(_nft_command(operation))
+    try:
+        for commands in filter(None, (change, cleanup)):
+            nft.run("\n".join(commands))
+            on_transaction()
+    except NftablesError:
+        return False
+    return True
+
+
+def _nft_command(operation: Operation) -> str:
+    item = operation.object
+    if not isinstance(item, objects.PlannedTable | objects.SetElement):
+        raise InvariantError(f"{operation} is not about nftables")
+    return firewall.command(item, put=isinstance(operation, Put), replaces=_replaces(operation))
+
+
+def _replaces(operation: Operation) -> bool:
+    return isinstance(operation, Put) and operation.replaces
+
+
 def _change_nftables(nft: Nftables, batch: Sequence[Operation]) -> None:
     """Execute operations on tables and set elements as one transaction."""
     changes = []
-    commands = []
     for operation in batch:
         item = operation.object
         put = isinstance(operation, Put)
-        replaces = isinstance(operation, Put) and operation.replaces
-        if isinstance(item, objects.PlannedTable | objects.SetElement):
-            commands.append(firewall.command(item, put=put, replaces=replaces))
         if (
             isinstance(item, objects.SetElement)
             and item.types
@@ -120,10 +162,10 @@ def _change_nftables(nft: Nftables, batch: Sequence[Operation]) -> None:
         ):
             table = Table(name=f"{item.family} {item.table}", sets={item.set: item.types})
             element = {item.set: {item.value: item.data}}
-            deleted = element if replaces or not put else {}
+            deleted = element if _replaces(operation) or not put else {}
             changes.append(direct.Change(table, deleted, element if put else {}))
     if len(changes) < len(batch) or not direct.apply(direct.socket_of(nft), changes):
-        nft.run("\n".join(commands))
+        nft.run("\n".join(map(_nft_command, batch)))
 
 
 def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, host: int) -> None:

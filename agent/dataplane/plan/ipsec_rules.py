@@ -82,8 +82,8 @@ def _encrypted_vxlan(port: int) -> str:
 def _input_chains(port: int, *, translated: bool) -> dict[str, Chain]:
     """Return the chains that accept an encrypted network's packets only after decryption.
 
-    Compatibility with 0.7 and earlier: their chain has priority -300. Ours comes after it, so that
-    a packet that passes while one replaces the other meets at least one of them.
+    Compatibility with 0.7 and earlier: after a downgrade, they recreate the table, with the chain
+    "input" at priority -300. Ours comes before it, so that a packet meets at least one of them.
     """
     accept = "udp checksum set 0 accept" if translated else "accept"
     from_encrypted_port = f"udp sport >= {_FIRST_ENCRYPTED_PORT}"
@@ -101,7 +101,10 @@ def _input_chains(port: int, *, translated: bool) -> dict[str, Chain]:
     # Docker may still send on a network that this node has left. Neither the VNI nor the source
     # port would identify an ICMP error about such a packet, so no firewall may get to reject it.
     tunnel += [f"{decrypted} udp sport < {_FIRST_ENCRYPTED_PORT} drop" for decrypted in _DECRYPTED]
-    return {"input": Chain("input priority -299", rules), "input-tunnel": Chain("", tuple(tunnel))}
+    return {
+        "input-guard": Chain("input priority -301", rules),
+        "input-tunnel": Chain("", tuple(tunnel)),
+    }
 
 
 def _icmp_jumps(port: int) -> Iterator[str]:

@@ -21,7 +21,8 @@ def plan(
     """Return the operations that lead from the observed to the wanted state.
 
     Objects that disappear with their interface or table are not deleted explicitly. An object whose
-    content changes is replaced, not deleted first.
+    content changes is replaced, not deleted first. The ``inet`` tables, which contain the guards,
+    are rewritten in place (:mod:`agent.nft.rewrite`).
 
     Args:
         wanted: the objects that must exist.
@@ -44,11 +45,24 @@ def plan(
         for key, old in observed.items()
         if isinstance(old, PlannedTable) and key not in wanted
     }
+    rewritten = {
+        key: new
+        for key, new in wanted.items()
+        if isinstance(new, PlannedTable) and new.family == "inet" and observed.get(key, new) != new
+    }
+    lasting_sets = {
+        (table.family, table.name, name)
+        for table in rewritten.values()
+        for name in table.definition.sets
+    }
     kept: dict[object, KernelObject] = {}
     deletes: list[Delete] = []
     for key, old in observed.items():
         if isinstance(old, SetElement) and (old.family, old.table) in new_tables | old_tables:
-            continue  # the table is deleted, or created anew without elements
+            # Rewriting a table may keep its elements or lose them, so all wanted ones are put.
+            if key not in wanted and (old.family, old.table, old.set) in lasting_sets:
+                deletes.append(Delete(old))
+            continue
         if isinstance(old, PlannedTable) and (old.family, old.name) in new_tables:
             continue
         if old.ifname in lost_links:
@@ -59,7 +73,7 @@ def plan(
         else:
             deletes.append(Delete(old))
     puts = [
-        Put(new, replaces=key in kept)
+        Put(new, replaces=key in kept or key in rewritten)
         for key, new in wanted.items()
         if key not in kept or not new.matches(kept[key])
     ]

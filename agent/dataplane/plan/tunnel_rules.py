@@ -48,7 +48,7 @@ def table(
     checked = []
     if vnis:
         checked.append(f"{HAS_VNI} {tunnel} {VNI} {_any_of(vnis)} goto members")
-    checked.append(f"{IS_ESP_IN_UDP} {tunnel} {ip} saddr != @senders drop")
+    checked.append(f"{IS_ESP_IN_UDP} {ip} saddr != @senders udp dport {port} drop")
     # The packets of the host's tunnels belong to the user whose data they carry; ours have no
     # owner. The remotes matter because another node may have a network with the same VNI.
     exempt = []

@@ -88,13 +88,20 @@ def test_the_kernel_shows_what_was_put(world: Overlay, v6: bool) -> None:
 DAMAGE = (
     "nft delete table inet overswarm-ipsec",
     "nft delete table netdev overswarm-ipsec",
-    "nft flush chain inet overswarm-ipsec input",
-    "nft 'insert rule inet overswarm-ipsec input accept'",
+    "nft flush chain inet overswarm-ipsec input-guard",
+    "nft 'insert rule inet overswarm-ipsec input-guard accept'",
     (
         "nft replace rule inet overswarm-ipsec output handle $(nft -a list chain inet "
         "overswarm-ipsec output | grep -o 'drop # handle .*' | cut -d' ' -f4) accept"
     ),
     "nft delete element inet overswarm-ipsec vnis '{ 0x1010 }'",
+    "nft add element inet overswarm-ipsec vnis '{ 7 }'; nft add chain inet overswarm-ipsec more",
+    "nft 'add table inet overswarm-ipsec { flags dormant; }'",
+    "nft 'add chain inet overswarm-ipsec forward { policy drop; }'",
+    (
+        "nft 'flush table inet overswarm-ipsec; delete set inet overswarm-ipsec vnis'; "
+        "nft 'add set inet overswarm-ipsec vnis { type ipv6_addr; }'"
+    ),
     "nft flush set netdev overswarm-ipsec vnis",
     "ip link add x0 type veth peer name x1; ip link del eth0; ip link set x0 name eth0",
 )
@@ -113,6 +120,25 @@ def test_damaged_rules_are_repaired(world: Overlay) -> None:
         assert operations, damage
         state, _ = one.call(dataplanes.ipsec, one.settings, operations, wanted)
         assert state == wanted, damage
+
+
+def test_new_rules_leave_the_guard_attached(world: Overlay) -> None:
+    """Its chain and its VNIs stay, also if a plan's operations are repeated one by one."""
+
+    def guard() -> list[str]:
+        lines = one.sh("nft -a list table inet overswarm-ipsec").splitlines()
+        return [line for line in lines if "chain input-guard" in line or "elements" in line]
+
+    one, _ = world.pair(planes=0)
+    one.call(dataplanes.ipsec, one.settings, [Put(item) for item in protection(one)])
+    before = guard()
+    assert len(before) == 2
+    wanted = keyed(protection(one, 4790))
+    state, _ = one.call(dataplanes.ipsec, one.settings, (), wanted)
+    for operation in plan(wanted, state, create_first=True):
+        state, _ = one.call(dataplanes.ipsec, one.settings, [operation], wanted)
+        assert guard() == before, operation
+    assert state == wanted
 
 
 @pytest.mark.parametrize("port", [4789, pytest.param(4790, marks=pytest.mark.long)])

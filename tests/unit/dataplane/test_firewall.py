@@ -29,7 +29,7 @@ def test_the_previous_release_recognises_the_tables() -> None:
         "780d2daafbe2c9ec",  # but for this one, which now admits errors about the MTU
         "6666c0a97b704632",
         "0017ae5392737c79",
-        "ffede93713320212",  # and these two, which have changed again since 0.7.0
+        "be4165351a178486",  # and these two, which have changed again since 0.7.0
         "56d1c0b8f619f3c6",
         "a239afcdd17f6991",
         "c937544686dabad6",  # and this one, which now matches our interfaces by their group
