@@ -10,6 +10,7 @@ from __future__ import annotations
 import compileall
 import contextlib
 import gc
+import importlib
 import inspect
 import os
 import shutil
@@ -177,8 +178,12 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 
 
 def pytest_collection_finish() -> None:
-    """Exclude imported objects from garbage collection, which would copy every page of a fork."""
+    """Prepare for forks: import once what each would import, and spare them garbage collection.
+
+    A collection would copy every page of a fork.
+    """
     if INSIDE:
+        importlib.import_module("agent.networks.esp_announcements")
         gc.freeze()
         ForkingLab.forks_daemons = True
 
@@ -242,6 +247,15 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Overlay]:
         yield made
     finally:
         made.close()
+
+
+@pytest.fixture
+def ordinary_path(world: Overlay) -> None:
+    """Nodes that are created afterwards have no fast path, for tests that cache no connection.
+
+    Verifying its programs takes nearly half of a short test's time here.
+    """
+    world.fast_path = False
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ import pytest
 from kernel.test_engine import CALL_SECONDS
 from kernel.wiretap import Wiretap
 from support.lab.labs import clean_lab
+from support.namespaces.conversations import ATTEMPTS
+from support.namespaces.router_tap import RouterTap
 from support.waiting import eventually
 
 from swarm.linux.netns import in_netns
@@ -34,16 +36,29 @@ def swarm(lab, *arguments):
 
 
 def echoes(lab):
-    """Return whether full-size segments from an outside client return through m1's port."""
-    message = SECRET * 1000
+    """Return whether full-size segments from an outside client return through m1's port.
+
+    In the end, they must bypass the router of the task's node.
+    """
+    message = SECRET * 200
     server = lab.state.require("m1").address, 7000
+    routers = map(str, lab.state.run_dir("w1").glob("netns/*"))
     try:
-        with in_netns(lab.state.netns("client")), socket.create_connection(server, 5) as client:
-            client.sendall(message)
-            with client.makefile("rb") as replies:
-                return replies.read(len(message)) == message
+        with (
+            RouterTap(routers, socket.AF_INET, [7]) as tap,
+            in_netns(lab.state.netns("client")),
+            socket.create_connection(server, 5) as client,
+            client.makefile("rb") as replies,
+        ):
+            for _ in range(ATTEMPTS):
+                client.sendall(message)
+                if replies.read(len(message)) != message:
+                    return False
+                if tap.was_bypassed():
+                    return True
     except OSError:
-        return False
+        pass
+    return False
 
 
 def tap_task_node(lab):

@@ -45,6 +45,7 @@ def add_host_ipsec(site, mode, priority):
         node.sh("; ".join(commands))
 
 
+@pytest.mark.usefixtures("ordinary_path")
 def test_probes_find_blocked_esp_in_udp(world, network):
     check_probes(world, network, "udp dport 4789 @th,64,1 1", "ESP in UDP", in_udp=True, v6=True)
 
@@ -105,6 +106,7 @@ def check_host_ipsec(world, network, mode, *, in_udp, v6):
     for client, server, address in ((site.a, site.b, "10.0.1.3"), (site.c, site.d, "10.0.2.3")):
         server.call(packets.serve, address)
         assert client.call(packets.fetch, address, 50_000, timeout=30)[1] == 50_000
+    site.talk().close()
     frames = site.switch.call(packets.finish, "capture")
     assert wire.spis(frames, one.vtep) == {0x1001}
     assert not [kind for kind in wire.kinds(frames) if kind.startswith(("vxlan", "esp-in"))]

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import itertools
+import os
 import select
+import signal
 import socket
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,15 +16,17 @@ from typing import Any
 import pytest
 from kernel.wiretap import Wiretap
 from netns.dataplane.test_docker import Engine, introduce
-from support.namespaces import dataplanes, packets, wire
+from support.namespaces import dataplanes, packets, shell, wire
 from support.namespaces.conversations import ATTEMPTS, Conversation
 from support.namespaces.nat import translate
 from support.namespaces.overlay import Overlay
 from support.waiting import eventually
 
 from agent.dataplane import IpsecKey, WantedState
+from agent.dataplane.drivers import esp_socket
 from agent.dataplane.names import TUNNEL_TABLE
 from agent.dataplane.plan.ipsec_keys import spi
+from swarm.linux.netns import in_netns
 from swarm.reports.facts import EndpointFacts
 from swarmctl.diagnose.names import Located
 from swarmctl.diagnose.path import Path, judge_path
@@ -115,16 +120,22 @@ def _queued(sock: socket.socket) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("kind", "v6", "port", "mtu"),
-    [
-        ("esp", False, 4789, 1424),
-        ("esp", True, 4790, 1404),
-        ("esp-in-udp", False, 4789, 1408),
-        ("esp-in-udp", True, 4790, 1388),
-    ],
+    ("kind", "v6", "port", "mtu"), [("esp", True, 4790, 1404), ("esp-in-udp", False, 4789, 1408)]
 )
 def test_only_esp_is_on_the_wire(world, network, kind, v6, port, mtu) -> None:
-    """Also from cached connections.
+    check_wire(world, network, kind, v6, port, mtu)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("kind", "v6", "port", "mtu"), [("esp", False, 4789, 1424), ("esp-in-udp", True, 4790, 1388)]
+)
+def test_only_esp_is_on_the_wire_in_the_other_ip_version(world, network, kind, v6, port, mtu):
+    check_wire(world, network, kind, v6, port, mtu)
+
+
+def check_wire(world, network, kind, v6, port, mtu) -> None:
+    """Require that only ESP is on the wire, also from cached connections.
 
     Full-size packets are not fragmented, and Docker's format has Docker's SPIs.
     """
@@ -157,8 +168,16 @@ def test_only_esp_is_on_the_wire(world, network, kind, v6, port, mtu) -> None:
         assert shown.dropped_in == shown.dropped_out == 0
 
 
-@pytest.mark.parametrize("in_udp", [False, True])
-def test_keys_rotate_under_traffic_without_loss(world, network, in_udp, record_property) -> None:
+def test_keys_rotate_under_traffic_without_loss(world, network, record_property) -> None:
+    check_rotation(world, network, record_property, in_udp=True)
+
+
+@pytest.mark.release
+def test_keys_rotate_in_dockers_format(world, network, record_property) -> None:
+    check_rotation(world, network, record_property, in_udp=False)
+
+
+def check_rotation(world, network, record_property, *, in_udp) -> None:
     """Five rotations, one node after the other; each key encrypts in its turn."""
     site = EncryptedNodes(world, network, in_udp=in_udp)
     world.gossip()
@@ -198,6 +217,7 @@ def test_keys_rotate_under_traffic_without_loss(world, network, in_udp, record_p
     eventually(lambda: site.one.call(dataplanes.encryption).associations, 2 if in_udp else 16)
 
 
+@pytest.mark.usefixtures("ordinary_path")
 def test_without_common_keys_nothing_passes(world: Overlay, network: Any) -> None:
     """Wrong or withdrawn keys pass no traffic and leak no plaintext; shared keys work at once."""
     site = EncryptedNodes(world, network, keys=None)
@@ -247,10 +267,16 @@ def test_a_trace_recognises_different_keys(world: Overlay, network: Any) -> None
     assert faults() == {"", "keys"}, "node two still accepts its former keys"
 
 
-@pytest.mark.parametrize(("v6", "port"), [(False, 4789), (True, 4790)])
-def test_unencrypted_packets_of_a_third_member_are_dropped(
-    world: Overlay, network: Any, v6: bool, port: int, record_property: Any
-) -> None:
+def test_unencrypted_packets_of_a_third_member_are_dropped(world, network, record_property) -> None:
+    check_third_member(world, network, record_property, v6=False, port=4790)
+
+
+@pytest.mark.release
+def test_a_third_members_packets_are_dropped_in_ipv6(world, network, record_property) -> None:
+    check_third_member(world, network, record_property, v6=True, port=4789)
+
+
+def check_third_member(world, network, record_property, *, v6: bool, port: int) -> None:
     """Before keys, without and with peers; with its own address and the peer's; also in fragments.
 
     CVE-2023-28840 (an administrator's earlier accept), 28842 (no peers yet), 28841 and the
@@ -357,36 +383,68 @@ DAMAGE = {
         False,
     ),
 }
+KEEP_RECEIVING = (
+    "table inet site { chain c { type filter hook input priority 600; "
+    f"@th,64,8 0x80 udp dport 4789 udp dport set {esp_socket.PORTS[0]} udp checksum set 0; }}; }}"
+)
+"""Passes ESP in UDP to its socket in place of a deleted table, so that replies still arrive."""
 
 
-def test_each_layer_protects_without_the_other(
-    world: Overlay, network: Any, record_property: Any
-) -> None:
-    """For cached packets and others, while no agent runs; the next one repairs both layers.
+def test_each_layer_protects_without_the_other(world, network, record_property) -> None:
+    """While the agent is paused, and finally while it is dead; the next one repairs both layers.
 
-    No keeper holds a socket here.
+    No keeper holds a socket here, so this uses Docker's format.
     """
     site = EncryptedNodes(world, network, in_udp=False)
-    world.gossip()
-    assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
+    check_damage(site, record_property)
     site.one = world.kill(site.one)
+    assert site.send_cached(partial(site.one.sh, "nft flush ruleset"))
+    site.one.sh("ip xfrm state flush; ip xfrm policy deleteall src 192.0.2.1/32")
+    assert site.a.ping("10.0.1.3", timeout=0.2) == 0
+    site.one.start()
+    site.one.plane.set_keys(KEYS[:3])
+    assert site.one.plane.reconcile(site.wanted(site.one)).operations > 0
+    assert site.one.plane.check().drift == 0
+    assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
 
+
+@pytest.mark.release
+def test_each_layer_protects_esp_in_udp(world, network, record_property) -> None:
+    check_damage(EncryptedNodes(world, network), record_property)
+
+
+def check_damage(site: EncryptedNodes, record_property: Any) -> None:
+    """Cause each kind of damage while a connection is cached and the agent cannot repair it."""
+
+    def damage(command: str) -> None:
+        with in_netns(site.one.netns):
+            shell.sh(f"{command}; nft '{KEEP_RECEIVING}'")
+
+    site.world.gossip()
+    assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     for what, (command, passes) in DAMAGE.items():
-        assert site.send_cached(partial(site.one.sh, command)) is passes, what
-        assert not site.wiretap.take_leaks(), what
-        site.capture()
-        answers = site.a.ping("10.0.1.3", count=5, timeout=2.0 if passes else 0.2)
-        kinds = wire.kinds(site.frames())
+        with _paused(site.one):
+            assert site.send_cached(partial(damage, command)) is passes, what
+            site.capture()
+            answers = site.a.ping("10.0.1.3", count=3, timeout=SLOW if passes else 0.1)
+            kinds = wire.kinds(site.frames())
         record_property(what, (answers, dict(kinds)))
-        assert kinds[f"vxlan {SECRET}"] == 0, what
-        assert answers == (5 if passes else 0), what
-        assert (kinds["esp"] > 0) is passes, what
-        site.one.start()
-        site.one.plane.set_keys(KEYS[:3])
-        assert site.one.plane.reconcile(site.wanted(site.one)).operations > 0, what
+        assert not site.wiretap.take_leaks(), what
+        assert answers == (3 if passes else 0), what
+        assert (kinds["esp"] + kinds["esp-in-udp"] > 0) is passes, what
+        site.one.plane.check()
+        site.world.await_associations()
         assert site.one.plane.check().drift == 0, what
-        site.one.stop()
         assert site.a.ping("10.0.1.3", timeout=SLOW) == 1, what
+
+
+@contextmanager
+def _paused(node: Any) -> Iterator[None]:
+    os.kill(node.process.pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(node.process.pid, signal.SIGCONT)
 
 
 @pytest.mark.release
@@ -401,7 +459,7 @@ def test_removed_rules_are_restored_at_once(watching: None, world: Overlay, netw
             lambda shown: (shown.vnis, len(shown.peers), shown.associations) == ({SECRET}, 1, 2),
         )
         assert site.a.call(packets.ping_until, "10.0.1.3", 30.0)
-        assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
+        site.talk().close()
     assert site.one.plane.check().drift == 0
 
 

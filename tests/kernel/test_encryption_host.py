@@ -64,6 +64,7 @@ def check_icmp_errors(site):
     eventually(site.wiretap.take_leaks, lambda leaks: b"password" in b"".join(leaks))
 
 
+@pytest.mark.usefixtures("ordinary_path")
 def test_only_members_reach_the_esp_socket(world, network):
     site = EncryptedNodes(world, network, nodes=3)
     local = world.attach(site.one, site.plain, "10.0.2.8/24", out=True)

@@ -20,6 +20,7 @@ from kernel.wiretap import Wiretap
 from support.docker.mixed import engine_lab, engines_in
 from support.lab.cluster import Cluster
 from support.lab.services import Service, make, process, scheduler
+from support.namespaces.conversations import Conversation
 
 from agent.dataplane.kernel.path_probe import PROBE_VNIS
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
@@ -75,17 +76,20 @@ class Sides:
                 )
         show(f"{name} runs on {host}")
 
+    def process(self, host: str, name: str) -> Path:
+        """Return the directory in /proc of a container's process."""
+        if host in self.engines:
+            return self.engines[host].process_directory(name)
+        with self.lab.client(host) as client:
+            query = local_pb2.ListContainersRequest(all=True, container=name)
+            (found,) = client.local.ListContainers(query, timeout=CALL_SECONDS).containers
+        return Path(f"/proc/{found.pid}")
+
     def attempt(
         self, host: str, name: str, *argv: str, timeout: float = CALL_SECONDS
     ) -> subprocess.CompletedProcess[str]:
         """Run one of busybox's programs in a container."""
-        if host in self.engines:
-            process = self.engines[host].process_directory(name)
-        else:
-            with self.lab.client(host) as client:
-                query = local_pb2.ListContainersRequest(all=True, container=name)
-                (found,) = client.local.ListContainers(query, timeout=CALL_SECONDS).containers
-            process = Path(f"/proc/{found.pid}")
+        process = self.process(host, name)
         enter = ("nsenter", f"--mount={process}/ns/mnt", f"--net={process}/ns/net")
         return subprocess.run(
             [*enter, str(BUSYBOX), *argv],
@@ -214,7 +218,7 @@ def node_ids(lab: Lab) -> dict[str, str]:
 
 
 def both_ways(sides: Sides, us: str, them: str, name: str) -> None:
-    """Check HTTP and ping by name between our host and an engine, with only ESP on the wire."""
+    """Check HTTP, ping and a cached connection with an engine, with only ESP on the wire."""
     pairs = ((us, "we", "they"), (them, "they", "we"))
     wiretap = Wiretap(sides.lab.state.underlay_netns)
     wiretap.forbid(b"User-Agent: Wget")
@@ -231,6 +235,9 @@ def both_ways(sides: Sides, us: str, them: str, name: str) -> None:
         # A full packet: 1500 less 50 of VXLAN and 42 of ESP inside UDP.
         big = sides.attempt(us, "we", "ping", "-c1", "-W20", "-s", str(1408 - 28), address)
         assert big.returncode == 0, big.stdout
+        ends = [f"{sides.process(host, own)}/ns/net" for host, own, _ in pairs]
+        with Conversation(*ends, address) as talk:
+            assert talk.bypasses(map(str, sides.lab.state.run_dir(us).glob("netns/*")))
     show(f"{name}: {capture.counts}")
     assert capture.counts.esp > 8
     assert set(capture.counts.vxlan) <= PROBE_VNIS, "only path probes are not encrypted"

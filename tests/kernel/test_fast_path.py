@@ -158,6 +158,7 @@ def test_an_engine_as_the_peer(world: Overlay, network: Any, supported: None) ->
     dataplane.test_an_engines_bridge_is_a_peer(world, network)
 
 
+@pytest.mark.release
 def test_virtual_addresses(nodes: Any, supported: None) -> None:
     balancer.test_virtual_addresses_are_translated_until_the_backend_is_removed(nodes)
 

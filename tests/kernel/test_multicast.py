@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from kernel.test_encryption import KEYS, SECRET, SLOW
 from kernel.wiretap import Wiretap
 from support.namespaces import packets, wire
@@ -10,6 +11,7 @@ from support.namespaces.groups import listeners, send
 from swarm.settings.network_options import parse_options
 
 
+@pytest.mark.usefixtures("ordinary_path")
 def test_copies_for_other_nodes_are_encrypted(world, network):
     options = parse_options({"overswarm.multicast": "swarm"})
     net = network(1, "10.0.1.0/24", "fd00:1::/64", encrypted=True, options=options)

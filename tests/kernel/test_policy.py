@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
+import pytest
 from support.namespaces import packets
 
 from agent.endpoints import NetworkMember
@@ -15,6 +16,7 @@ from agent.policy.network import NetworkTable
 from swarm.settings.policy import Mode, parse_allow, parse_outbound
 
 
+@pytest.mark.usefixtures("ordinary_path")
 def test_rules_allow_and_refuse(nodes, tmp_path):
     places = {"api": (nodes.one, 2), "db": (nodes.two, 3)}
     api, db = (nodes.box(n, f"10.0.1.{i}/24", f"fd00:1::{i}/64") for n, i in places.values())
