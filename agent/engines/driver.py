@@ -305,9 +305,7 @@ class Driver:
         self, condition: Callable[[_PendingEndpoint], bool]
     ) -> _PendingEndpoint | None:
         # A reservation ends when the Networks instance that holds it stops.
-        self._pending = [
-            pending for pending in self._pending if pending.networks is self._gate.current
-        ]
+        self._pending = [held for held in self._pending if held.networks is self._gate.current]
         return next((pending for pending in self._pending if condition(pending)), None)
 
     def _expire(self, pending: _PendingEndpoint) -> None:
@@ -331,15 +329,13 @@ class Driver:
         )
         if pending is None or not addresses:
             raise self._reservation_lost()
-        if (
-            pending.task
-            and _text(request.get("Options") or {}, TASK_OPTION) != pending.task.task_id
-        ):
+        options = request.get("Options") or {}
+        if pending.task and _text(options, TASK_OPTION) != pending.task.task_id:
             raise PermissionDeniedError(f"the address belongs to task {pending.task.task_id}")
         pending.endpoint_id = _text(request, "EndpointID")
-        pending.interface = _text(request.get("Options") or {}, NAME_OPTION)
-        pending.sysctls = sysctl_names((request.get("Options") or {}).get(SYSCTLS_OPTION))
-        pending.derives_mac = _text(request.get("Options") or {}, DERIVED_MAC_OPTION) == "true"
+        pending.interface = _text(options, NAME_OPTION)
+        pending.sysctls = sysctl_names(options.get(SYSCTLS_OPTION))
+        pending.derives_mac = _text(options, DERIVED_MAC_OPTION) == "true"
         return {"Interface": {} if mac else {"MacAddress": pending.mac}}
 
     async def _join(self, request: Mapping[str, Any]) -> Mapping[str, Any]:

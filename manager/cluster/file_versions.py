@@ -16,6 +16,7 @@ from manager.cluster.features import require_feature
 from manager.cluster.secrets import File, FileSpec, check_file
 from manager.cluster.services import switch_files
 from manager.store import ObjectTable, Transaction, View, name_of
+from manager.store.log_format import SCHEDULING_FORMAT
 from swarm.contract import UPDATABLE_LABEL
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import Feature
@@ -60,7 +61,7 @@ def update_file(
         )
     check_file(spec)
     require_feature(tx.nodes.managers(), Feature.SCHEDULING, f"label {UPDATABLE_LABEL}")
-    tx.use_features(scheduling=True)
+    tx.raise_format(SCHEDULING_FORMAT)
     versions = table.named([name_of(item)])
     if unused(tx, {item.id}):
         tx.delete(item)

@@ -22,7 +22,7 @@ from manager.cluster import (
 )
 from manager.cluster.features import lacks, require_feature
 from manager.cluster.nodes import runs_own_agent
-from manager.store import Transaction, View
+from manager.store import Transaction, View, log_format
 from swarm.contract import REFUSED_PREFIX, STICKY_LABEL
 from swarm.errors import PreconditionError
 from swarm.features import Feature
@@ -83,6 +83,12 @@ _PER_TASK: Final = frozenset(
 Workers without them stay in the swarm, but get no containers that need them.
 """
 
+_FORMATS: Final = {
+    Feature.SCHEDULING: log_format.SCHEDULING_FORMAT,
+    Feature.CLIENT_LISTS: log_format.ALLOWLISTS_FORMAT,
+    Feature.PORT_RANGES: log_format.PORT_RANGES_FORMAT,
+}
+
 
 def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
     """Check that the nodes support the features of a spec, and record that they are in use.
@@ -100,12 +106,8 @@ def use_features(tx: Transaction, spec: ServiceSpec | NetworkSpec) -> None:
             raise
         if isinstance(spec, ServiceSpec):
             policy.check_running_tasks(tx, spec)
-        features = {feature for feature, _ in needed}
-        tx.use_features(
-            scheduling=Feature.SCHEDULING in features,
-            allowlists=Feature.CLIENT_LISTS in features,
-            port_ranges=Feature.PORT_RANGES in features,
-        )
+        for feature, _ in needed:
+            tx.raise_format(_FORMATS.get(feature, log_format.FEATURES_FORMAT))
 
 
 def needs_nothing_new(view: View, spec: ServiceSpec | NetworkSpec) -> bool:

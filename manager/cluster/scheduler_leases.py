@@ -13,6 +13,7 @@ from typing import Final
 from manager.cluster.annotations import check_name
 from manager.cluster.features import require_feature
 from manager.store import StoredLease, Transaction
+from manager.store.log_format import LEASES_FORMAT
 from swarm.errors import ExhaustedError, InvalidArgumentError
 from swarm.features import Feature
 from swarm.scheduler.model import Lease, LeaseLostError
@@ -37,7 +38,7 @@ def acquire_lease(
         raise InvalidArgumentError(f"a lease must last {MIN_SECONDS} to {MAX_SECONDS} seconds")
     if len(holder) > MAX_HOLDER:
         raise InvalidArgumentError(f"the holder may have at most {MAX_HOLDER} characters")
-    if not tx.has_used_leases:
+    if tx.log_format < LEASES_FORMAT:
         require_feature(tx.nodes.managers(), Feature.SCHEDULER_LEASES, "a scheduler's lease")
     delete_ended_leases(tx)
     if tx.scheduler_leases.find(name) is not None:

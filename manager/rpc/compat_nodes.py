@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from manager.store import View
+from manager.store import View, log_format
 from swarm.api.overswarm.v1 import presence_pb2
 from swarm.errors import PreconditionError
 
@@ -10,12 +10,12 @@ from swarm.errors import PreconditionError
 def check_can_read_log(view: View, version: str) -> None:
     """Refuse a joining manager whose release lacks a setting that the swarm has used."""
     for release, is_too_old in (
-        ("0.1", view.has_used_features),
-        ("0.2", view.has_used_scheduling),
-        ("0.3", view.has_used_allowlists),
-        ("0.4", view.has_used_port_ranges),
-        ("0.5", view.has_used_leases),
-        ("0.6", view.has_used_leases),
+        ("0.1", view.log_format >= log_format.FEATURES_FORMAT),
+        ("0.2", view.log_format >= log_format.SCHEDULING_FORMAT),
+        ("0.3", view.log_format >= log_format.ALLOWLISTS_FORMAT),
+        ("0.4", view.log_format >= log_format.PORT_RANGES_FORMAT),
+        ("0.5", view.log_format >= log_format.LEASES_FORMAT),
+        ("0.6", view.log_format >= log_format.LEASES_FORMAT),
     ):
         if is_too_old and version.startswith(f"{release}."):
             raise PreconditionError(

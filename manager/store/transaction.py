@@ -10,15 +10,11 @@ from typing import NamedTuple, TypeVar
 from manager.store.addresses import IN_PROGRESS, AddressPool
 from manager.store.claims import UniqueKey
 from manager.store.log_format import (
-    ALLOWLISTS_FORMAT,
-    FEATURES_FORMAT,
     FORMAT,
     LEASES_FORMAT,
     MAX_CHANGES,
     MAX_ID_BYTES,
     MAX_TRANSACTION_BYTES,
-    PORT_RANGES_FORMAT,
-    SCHEDULING_FORMAT,
     StoreAction,
     TransactionWriter,
 )
@@ -87,32 +83,9 @@ class View:
         return self._state.last_vni
 
     @property
-    def has_used_features(self) -> bool:
-        """Whether the swarm has used a setting that makes its log unreadable for release 0.1.
-
-        See :meth:`Transaction.use_features`.
-        """
-        return self._state.format >= FEATURES_FORMAT
-
-    @property
-    def has_used_scheduling(self) -> bool:
-        """Whether the swarm has used a scheduling setting, so release 0.2 cannot read its log."""
-        return self._state.format >= SCHEDULING_FORMAT
-
-    @property
-    def has_used_allowlists(self) -> bool:
-        """Whether the swarm has used an allowlist, so release 0.3 cannot read its log."""
-        return self._state.format >= ALLOWLISTS_FORMAT
-
-    @property
-    def has_used_port_ranges(self) -> bool:
-        """Whether the swarm has used port ranges, so release 0.4 cannot read its log."""
-        return self._state.format >= PORT_RANGES_FORMAT
-
-    @property
-    def has_used_leases(self) -> bool:
-        """Whether a scheduler has acquired a lease, so release 0.6 cannot read the log."""
-        return self._state.format >= LEASES_FORMAT
+    def log_format(self) -> int:
+        """The highest format that the log has had. See :meth:`Transaction.raise_format`."""
+        return self._state.format
 
     def last_port(self, protocol: str) -> int:
         """Return the last sequentially allocated ``tcp``, ``udp`` or ``sctp`` port, or 0."""
@@ -283,20 +256,9 @@ class Transaction(View):
         pool.take(number, IN_PROGRESS, self._undo, in_order=in_order)
         self._taken.append((pool, number))
 
-    def use_features(
-        self, *, scheduling: bool = False, allowlists: bool = False, port_ranges: bool = False
-    ) -> None:
-        """Raise the log's format number because this transaction uses a newer setting.
-
-        Compatibility with 0.3 and earlier: managers that would ignore the setting can no longer
-        read the log.
-        """
-        required_format = SCHEDULING_FORMAT if scheduling else FEATURES_FORMAT
-        self._format = max(self._format, required_format)
-        if allowlists:
-            self._format = max(self._format, ALLOWLISTS_FORMAT)
-        if port_ranges:
-            self._format = max(self._format, PORT_RANGES_FORMAT)
+    def raise_format(self, number: int) -> None:
+        """Raise the log's format, so that managers that would ignore a setting refuse the log."""
+        self._format = max(self._format, number)
 
     @contextmanager
     def part(self) -> Iterator[None]:
@@ -378,7 +340,7 @@ class Transaction(View):
             )
         self._state.change(old, new, self.now, self._undo)
         if table is TableId.LEASE:
-            self._format = max(self._format, LEASES_FORMAT)
+            self.raise_format(LEASES_FORMAT)
         item = new or old
         assert item is not None  # noqa: S101  # one of the two exists
         seen_index = seen_transaction = 0

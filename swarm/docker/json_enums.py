@@ -9,6 +9,7 @@ from typing import Final
 
 from google.protobuf.descriptor import FieldDescriptor
 
+from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.json_fields import snake_case
 
 _DASHED: Final = frozenset({"RestartCondition", "UpdateOrder"})
@@ -72,3 +73,12 @@ class JsonEnum:
         if isinstance(value, str) and self._field in _DEFAULT_IF_UNKNOWN:
             return 0
         raise ValueError(value)
+
+
+LIFECYCLES: Final = {
+    local_pb2.NODE_LIFECYCLE_INACTIVE: "inactive",
+    local_pb2.NODE_LIFECYCLE_PENDING: "pending",
+    local_pb2.NODE_LIFECYCLE_ACTIVE: "active",
+    local_pb2.NODE_LIFECYCLE_ERROR: "error",
+    local_pb2.NODE_LIFECYCLE_LOCKED: "locked",
+}

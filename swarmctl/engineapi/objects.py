@@ -12,14 +12,6 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.convert import Json, fields, from_json, rfc3339, to_json
 from swarm.errors import InvalidArgumentError
 
-LIFECYCLES: Final = {
-    local_pb2.NODE_LIFECYCLE_INACTIVE: "inactive",
-    local_pb2.NODE_LIFECYCLE_PENDING: "pending",
-    local_pb2.NODE_LIFECYCLE_ACTIVE: "active",
-    local_pb2.NODE_LIFECYCLE_ERROR: "error",
-    local_pb2.NODE_LIFECYCLE_LOCKED: "locked",
-}
-
 _TASK_NAME: Final = re.compile(r"([^.]+)\.[0-9a-z]+\.[0-9a-z]{25}")
 
 

@@ -10,9 +10,10 @@ from typing import Final
 from swarm import release
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.convert import Json
+from swarm.docker.json_enums import LIFECYCLES
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.host import MIN_VERSION
-from swarmctl.engineapi.objects import LIFECYCLES, cluster_json
+from swarmctl.engineapi.objects import cluster_json
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.responses import Response, answer
 from swarmctl.engineapi.versions import text

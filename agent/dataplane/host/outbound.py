@@ -173,9 +173,8 @@ class OutboundAccess:
                 gateway = (
                     gateways.get((item.ifname, ip.version)) or self._pool(ip.version)[_GATEWAY]
                 )
-                self._pairs.setdefault(owners[item.ifname], {})[ip.version] = _AddressPair(
-                    ip, gateway
-                )
+                pairs = self._pairs.setdefault(owners[item.ifname], {})
+                pairs[ip.version] = _AddressPair(ip, gateway)
 
     def add(self, endpoint: LocalEndpoint) -> None:
         """Allocate outbound addresses for a container, without changing the kernel.

@@ -11,6 +11,7 @@ from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.contract import ENCRYPT_NETWORKS_LABEL
+from swarm.docker.json_enums import LIFECYCLES
 from swarm.errors import PreconditionError
 from swarm.util.text import first_line
 from swarmctl.cli.admin.settings import (
@@ -36,14 +37,6 @@ from swarmctl.cli.printing.progress import spinner
 
 JOIN_TIMEOUT: Final = 600
 UNLOCK_TIMEOUT: Final = 60
-
-_LIFECYCLES: Final = {
-    local_pb2.NODE_LIFECYCLE_INACTIVE: "inactive",
-    local_pb2.NODE_LIFECYCLE_PENDING: "pending",
-    local_pb2.NODE_LIFECYCLE_ACTIVE: "active",
-    local_pb2.NODE_LIFECYCLE_ERROR: "error",
-    local_pb2.NODE_LIFECYCLE_LOCKED: "locked",
-}
 
 
 _MASK: Final = click.IntRange(0, 29)
@@ -257,7 +250,7 @@ def info(client: Client, form: str) -> None:
     fields = {
         "Version": answer.version,
         "Name": answer.hostname,
-        "Swarm": _LIFECYCLES.get(answer.lifecycle, "unknown"),
+        "Swarm": LIFECYCLES.get(answer.lifecycle, "unknown"),
         "Error": answer.error,
         "NodeID": answer.node_id,
         "ClusterID": answer.cluster_id,

@@ -15,6 +15,7 @@ from support.waiting import until
 from manager.clock import Clock
 from manager.cluster import scheduler_leases
 from manager.cluster.changes import BATCH_SIZE
+from manager.store.log_format import LEASES_FORMAT
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2 as pb
@@ -209,10 +210,10 @@ class TestRetries:
 
 class TestLeases:
     async def test_a_lease_has_one_holder_until_it_is_released(self, site):
-        assert not site.swarm.view.has_used_leases
+        assert site.swarm.view.log_format < LEASES_FORMAT
         cluster = site.swarm.cluster
         (lease,) = filter(None, await asyncio.gather(*(site.acquire() for _ in range(5))))
-        assert site.swarm.view.has_used_leases
+        assert site.swarm.view.log_format >= LEASES_FORMAT
         assert await site.acquire("other")
         for _ in range(3):
             site.offset += LEASE // 2

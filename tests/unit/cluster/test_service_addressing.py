@@ -21,7 +21,7 @@ from manager.cluster.services import (
 )
 from manager.cluster.tasks import is_current
 from manager.rpc.ports import PortFeeds
-from manager.store.log_format import ALLOWLISTS_FORMAT, FEATURES_FORMAT
+from manager.store.log_format import ALLOWLISTS_FORMAT, FEATURES_FORMAT, PORT_RANGES_FORMAT
 from swarm import model
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import store_pb2
@@ -396,7 +396,7 @@ def test_an_allowlist_replaces_no_task_and_excludes_older_managers(swarm):
     swarm.put({"clients": "acme", "clients.vip": "gold"})  # the user's own labels
     swarm.place(1)
     (task,) = swarm.view.tasks
-    assert not swarm.view.has_used_features
+    assert swarm.view.log_format < FEATURES_FORMAT
     for labels in ({"clients": addresses(MAX_CLIENTS)}, {"clients.8080": "none"}, {}):
         service = swarm.put(labels)
         assert (is_current(service, task), service.update_status) == (True, None)
@@ -451,7 +451,7 @@ def test_the_narrowest_range_decides(swarm):
 def test_ranges_and_older_nodes_exclude_each_other(swarm, labels, count):
     older = {AGENT_VERSION_LABEL: "0.4.0", FEATURES_LABEL: SUPPORTED.replace("port-ranges", "")}
     swarm.put(labels, ports=port_range(count))
-    assert swarm.view.has_used_port_ranges
+    assert swarm.view.log_format >= PORT_RANGES_FORMAT
     assert "0.4.0" in why_refused(swarm.view, "n1", description("n1", older))
     swarm.node("old", older)
     swarm.put({}, ports=port_range(1024))

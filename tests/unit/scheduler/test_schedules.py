@@ -14,6 +14,7 @@ from manager.cluster.schedules import MAX_ERROR, RETRY_PAUSE, end_run, next_run,
 from manager.cluster.service_spec import check_service_spec
 from manager.cluster.services import create_service
 from manager.store import Store
+from manager.store.log_format import SCHEDULING_FORMAT
 from swarm.contract import (
     AGENT_VERSION_LABEL,
     PAUSED_LABEL,
@@ -189,7 +190,7 @@ def test_a_snapshot_keeps_what_the_previous_release_does_not_know(world):
     world.run(1)
     restored = Store(clock_ns=world.now)
     restored.restore(world.store.index, world.store.snapshot())
-    assert restored.view.has_used_scheduling
+    assert restored.view.log_format >= SCHEDULING_FORMAT
     for table in ("clusters", "services", "configs"):
         assert getattr(restored.view, table).all() == getattr(world.store.view, table).all()
 

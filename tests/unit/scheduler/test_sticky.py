@@ -18,6 +18,7 @@ from manager.cluster import homes
 from manager.cluster.nodes import remove_node, set_presence
 from manager.cluster.service_spec import check_service_spec
 from manager.cluster.services import create_service, remove_service
+from manager.store.log_format import SCHEDULING_FORMAT
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import AGENT_VERSION_LABEL, RESTART_NOTICE, SCHEDULE_LABEL, STICKY_LABEL
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
@@ -227,7 +228,11 @@ def test_only_managers_need_the_feature(world, role):
     world.edit_node("n1", lambda node: replace(node, role=role, description=old))
     deploy(world, labelled(world.spec("web"), STICKY))
     view = world.store.view
-    assert ("web" in view.services) == view.has_used_scheduling == (role is NodeRole.WORKER)
+    assert (
+        ("web" in view.services)
+        == (view.log_format >= SCHEDULING_FORMAT)
+        == (role is NodeRole.WORKER)
+    )
 
 
 @pytest.mark.parametrize(
