@@ -312,7 +312,7 @@ class Driver:
         if self._find_pending(lambda held: held is pending) and not pending.is_joining:
             log.warning("reservation.expired", addresses=pending.addresses)
             self._drop(pending)
-            self.turned_away.set()  # The lease may have blocked its container's address.
+            self.turned_away.set()  # The reservation may have blocked its container's address.
 
     def _drop(self, pending: _PendingEndpoint) -> None:
         self._pending.remove(pending)
