@@ -156,7 +156,11 @@ def test_a_listed_skip_passes(tmp_path):
     assert ci(tmp_path, source)[0] == 0
 
 
-@pytest.mark.parametrize("together", [True, False], ids=["together", "one by one"])
+@pytest.mark.parametrize(
+    "together",
+    [True, pytest.param(False, marks=pytest.mark.release)],
+    ids=["together", "one by one"],
+)
 def test_the_jobs_run_every_test_that_is_not_for_releases(tmp_path, together):
     create_suites(tmp_path)
     for chosen in [[]] if together else [[job] for job in jobs()]:

@@ -10,7 +10,13 @@ from support.projects.generator import generate
 from support.projects.regressions import REGRESSIONS
 from support.projects.sites import two_sites
 
-pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.lab,
+    pytest.mark.interop,
+    pytest.mark.long,
+    pytest.mark.release,
+    pytest.mark.timeout(1800),
+]
 
 SEEDS = range(200)
 BLOCK = 25
@@ -38,7 +44,6 @@ def test_earlier_failures_stay_fixed(comparison):
     assert "variable TEMPLATE" in outcomes["placeholder"].named, "the probe sees no difference"
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     "seeds",
     [SEEDS[n : n + BLOCK] for n in SEEDS[::BLOCK]],

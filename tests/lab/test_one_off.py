@@ -280,6 +280,7 @@ def test_compose_warns_of_a_second_writer(site):
         site.shell(f"{compose} rm --force")
 
 
+@pytest.mark.release
 def test_a_volume_moves_as_the_manual_describes(site):
     old = site.node_of("shop_db")
     new = {"m1": "w1", "w1": "m1"}[old]
@@ -308,6 +309,7 @@ def test_a_project_is_removed_with_its_volumes_as_the_manual_describes(site, tmp
     assert "gone_data" not in site.hosts.docker("w1", "volume", "ls")
 
 
+@pytest.mark.release
 def test_pull_policies_choose_between_the_registry_and_the_source(site, tmp_path):
     def publish(name, page):
         image = Image(layers=[Blob.of(busybox_image(page))], config={"Env": ["PATH=/bin"]})

@@ -126,6 +126,7 @@ def test_a_replica_stays_with_its_data(hosts: DockerLab, tmp_path: Path) -> None
     swarm(hosts, *adopt)  # for the clean-up
 
 
+@pytest.mark.release
 def test_changed_files_are_deployed_and_rolled_back(hosts: DockerLab, tmp_path: Path) -> None:
     def command(version: int, labels: dict[str, str]) -> list[str]:
         files = {}
