@@ -13,6 +13,7 @@ pytestmark = [
     pytest.mark.lab,
     pytest.mark.interop,
     pytest.mark.long,
+    pytest.mark.release,
     pytest.mark.timeout(1200),
     pytest.mark.xdist_group("package"),
 ]
@@ -103,7 +104,6 @@ def test_one_host_is_migrated_reboots_and_goes_back(host, controller):
     await_working(host)
 
 
-@pytest.mark.release
 def test_a_host_without_tasks_is_migrated_again_after_a_purge(host, package):
     host.run("cat > overswarm.deb", package.read_bytes())
     host.run("docker network create --attachable project")  # as Compose 1 does

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
+import subprocess
 from dataclasses import dataclass
 
 import pytest
@@ -100,11 +101,19 @@ def host(prepared_host):
     wait_until(lambda: not changes(), seconds=60, what=lambda: f"changed: {changes()}")
 
 
-def test_the_image_is_built_and_restarts_under_traffic(image_run):
-    assert image_run.passed, image_run.output
+@pytest.mark.release
+def test_the_image_is_built_and_restarts_under_traffic():
+    command = [PROJECT / "deploy/testing/fresh.sh", "bash", "tests/support/image.sh"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    assert "==> passed" in done.stdout
 
 
-@pytest.mark.parametrize("kind", [DEB, RPM, TARBALL], ids=lambda kind: kind.suffix)
+@pytest.mark.parametrize(
+    "kind",
+    [DEB, *(pytest.param(kind, marks=pytest.mark.release) for kind in (RPM, TARBALL))],
+    ids=lambda kind: kind.suffix,
+)
 def test_a_package_is_installed_upgraded_and_removed(kind, package, host):
     (file,) = package.parent.glob(f"*.{kind.suffix}")
     assert file.stat().st_size < 60_000_000

@@ -1,8 +1,8 @@
 """The package on hosts with systemd and Docker: reboots, power cuts, and service restarts.
 
-All tests share a manager with Debian 12 and a worker with Debian 13, which get there by upgrades
-under running containers. Each test begins and ends with everything working, which
-``assert_working`` defines.
+All tests share a manager and a worker with Debian 12, whose packages are upgraded under running
+containers. Before a release they also run with a worker that is upgraded to Debian 13 in that way.
+Each test begins and ends with everything working, which ``assert_working`` defines.
 """
 
 from __future__ import annotations
@@ -32,8 +32,14 @@ UPGRADE_DEBIAN = (
 )
 
 
+@pytest.fixture(scope="module", params=["12", pytest.param("13", marks=pytest.mark.release)])
+def debian(request):
+    """The worker's Debian after the upgrades."""
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def bare_hosts(host_image, tmp_path_factory):
+def bare_hosts(debian, host_image, tmp_path_factory):
     with booted_hosts("boot", ("m1", "w1"), host_image, tmp_path_factory.mktemp("disks")) as both:
         yield both
 
@@ -73,20 +79,22 @@ def before_upgrades(bare_hosts, package, last_package):
 
 
 @pytest.fixture(scope="module")
-def upgrades(before_upgrades, controller):
+def upgrades(before_upgrades, controller, debian):
     """Upgrade both packages and the worker's Debian; return the containers before and after."""
     manager, worker = before_upgrades
     containers = "docker inspect -f '{{.State.Pid}}' $(docker ps -q); pgrep -x sleep; swarm ps -q"
     before = {host.name: sorted(host.run(containers).split()) for host in before_upgrades}
     controller.play("upgrade", before_upgrades, overswarm_backup_passphrase=PASSPHRASE)
     assert changes(controller.play("install", before_upgrades)) == 0
-    worker.run(UPGRADE_DEBIAN, seconds=900)
+    if debian == "13":
+        worker.run(UPGRADE_DEBIAN, seconds=900)
     assert_working(manager, worker)
     after = {host.name: sorted(host.run(containers).split()) for host in before_upgrades}
     for host in before_upgrades:
         host.run("swarm rm -f process")
-    worker.run("systemctl restart docker")  # the upgrade leaves the earlier engine running
-    assert_working(manager, worker)
+    if debian == "13":
+        worker.run("systemctl restart docker")  # the upgrade leaves the earlier engine running
+        assert_working(manager, worker)
     return before, after
 
 
@@ -121,16 +129,17 @@ def ask_socket(container, path):
     return f"curl -sS -m 60 --unix-socket /proc/{pid}/root/docker.sock http://docker{path}"
 
 
-def test_upgrades_of_the_package_and_of_debian_keep_every_container_running(upgrades, machines):
+def test_upgrades_keep_every_container_running(upgrades, machines, debian):
     before, after = upgrades
     assert [len(ids) for ids in before.values()] == [5, 5]  # four processes and an ID
     assert after == before
-    for host, debian in zip(machines, ("12", "13"), strict=True):
-        assert host.run(". /etc/os-release; echo $VERSION_ID") == debian
+    for host, version in zip(machines, ("12", debian), strict=True):
+        assert host.run(". /etc/os-release; echo $VERSION_ID") == version
         program = host.run("readlink /proc/$(systemctl show -P MainPID swarm)/exe")
         assert program.startswith("/usr/lib/overswarm/bin/python")
 
 
+@pytest.mark.release
 def test_a_worker_boots_without_its_manager(machines):
     manager, worker = machines
     shut_down(manager, worker)

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # image.sh: build the container image and use it on a bare system, for use in deploy/testing/fresh.sh.
-# The image is made from the Debian package, which is left in /mnt with the other formats, for the other tests.
 set -euo pipefail
 say() { printf '==> %s\n' "$*"; }
 die() { printf 'error: %s\n' "$*" >&2; docker logs --tail 20 overswarm >&2 || tail /tmp/dockerd.log >&2; exit 1; }
@@ -44,11 +43,7 @@ docker import /tmp/base.tar base >/dev/null
 rm /tmp/base.tar
 arguments="--quiet --network host --build-arg BASE=base --secret id=ca.crt,src=/etc/ssl/certs/ca-certificates.crt"
 [ ! -e /etc/pip.conf ] || arguments+=" --secret id=pip.conf,src=/etc/pip.conf"
-arguments+=" --build-arg 'FORMATS=deb rpm tar'"
-make --silent image IMAGE_ARGS="$arguments --target package"
-docker cp "$(docker create overswarm true)":/package/. /mnt
-say "built the package in $SECONDS s"
-make --silent image IMAGE_ARGS="$arguments"  # the first stage is cached now
+make --silent image IMAGE_ARGS="$arguments"
 kill "$engine"
 wait "$engine" || true
 say "built in $SECONDS s"
