@@ -190,11 +190,11 @@ def test_lookup_among_ten_thousand_names_costs_no_more_than_among_ten() -> None:
             table.put("n1", f"e{number}", record)
         best = 1.0
         for _ in range(5):
-            start = time.perf_counter()
+            start = time.thread_time()
             for number in range(200):
                 assert table.lookup(("n1",), f"c{number % 10}", "A")
                 assert len(table.lookup(("n1",), "big", "A") or ()) == 1
-            best = min(best, time.perf_counter() - start)
+            best = min(best, time.thread_time() - start)
         return best
 
     # Linear growth would show as a factor of 1000.
