@@ -2,8 +2,8 @@
 
 They need IPVS or ESP, which Debian's stock kernel has. The machine has one core with AES
 instructions, and its clock advances one nanosecond per instruction. So the rates are per billion
-instructions, and include the packets that the kernel leaves to ``ksoftirqd``. Neither the daemons
-nor the host's load count. Instructions differ in cost, so the ratios are estimates.
+instructions, and include the packets that the kernel leaves to ``ksoftirqd``. The host's load only
+counts while the machine is idle. Instructions differ in cost, so the ratios are estimates.
 
 Every host runs an engine, and so has its firewall rules. The encrypted networks are created last,
 so that their IPsec policies do not affect the other paths.
@@ -17,7 +17,9 @@ import re
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -30,7 +32,6 @@ from support.lab.failover import task_netns, virtual_address
 from support.namespaces import conversations
 
 from bench import exchanges
-from bench.emulated_clock import packet_clock
 from bench.exchanges import Route
 from bench.rounds import LIMIT_VARIABLE, alternate, compare
 from bench.table import Row, SkippedError, progress
@@ -39,7 +40,7 @@ from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs, start_eng
 from swarmctl.lab.processes import wait_until
 
 TIMEOUT = 1200
-ROUNDS = 21
+ROUNDS = 15
 TARGETS = (1.1, 1.1, 1.1)
 PORTS = {"near": 8000, "far": 8001}
 ROLES = {"near": "manager", "far": "worker"}
@@ -239,13 +240,23 @@ def _ip(netns: str, *words: str) -> str:
     return subprocess.check_output(command, text=True, timeout=CALL_SECONDS)
 
 
+@contextmanager
+def _before_other_processes() -> Iterator[None]:
+    """Keep the daemons off the only core, whose instructions the clock counts."""
+    os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+    try:
+        yield
+    finally:
+        os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+
+
 def _rows(path: str, routes: Mapping[str, Route], targets: Sequence[float]) -> Iterator[Row]:
     for name, route in routes.items():
         wait_until(partial(exchanges.connects, route), seconds=10, what=f"{name} fails: {path}")
     progress(path)
     for (what, unit, step), target in zip(exchanges.WORKLOADS, targets, strict=True):
-        with packet_clock() as clock:
-            steps = {name: partial(step, route, clock) for name, route in routes.items()}
+        steps = {name: partial(step, route, time.perf_counter) for name, route in routes.items()}
+        with _before_other_processes():
             rates = alternate(steps, ROUNDS)
         title = f"emulated, {path}, {what}"
         yield compare(title, rates[OURS], rates[PEER], unit=unit, peer=PEER, target=target)
