@@ -18,7 +18,7 @@ help:
 	@echo "  make demo-docker     the same with stock Docker engines"
 	@echo "  make demo-stack      Traefik, a web application and PostgreSQL, through an update and the loss of a node"
 	@echo "  make demo-encrypted  an encrypted network, under a stock kernel in an emulated machine"
-	@echo "  make demo-migrate    take over a running Docker swarm without restarting a container"
+	@echo "  make demo-migrate    take over a Docker swarm while its containers keep running"
 	@echo
 	@echo "  make test-unit       the tests that need neither root nor system packages"
 	@echo "  make test            the tests for every change (3 minutes); ARGS='-k name' is passed to pytest"
