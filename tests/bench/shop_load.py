@@ -1,9 +1,9 @@
 """Measures the CPU time that the example application needs for a request or a transaction.
 
-All processes of a swarm's hosts count, with their containers, and so do the client and the kernel's
-threads. They share one core. On several, the result mostly depends on where the scheduler puts
-them, because waking an idle core costs a virtual machine more than a packet does. Rounds are a
-fraction of a second long, so the median leaves out periodic work; :mod:`bench.idle` measures that.
+All processes of a swarm's hosts count, with their containers, and so do the client and
+``ksoftirqd``. They share one core, because on several the result also depends on where the
+scheduler puts them. Rounds are a fraction of a second long, so the median leaves out periodic
+work; :mod:`bench.idle` measures that.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ def cost(what: str, shops: Mapping[str, Shop], load: Load, rounds: int) -> Row:
     progress(what)
     with ExitStack() as stack:
         stack.callback(os.sched_setaffinity, 0, os.sched_getaffinity(0))
+        deferred = _named({KTHREADD}, "ksoftirqd")
         measures = {}
         for name, shop in shops.items():
             batch = stack.enter_context(load(shop))
@@ -56,7 +57,7 @@ def cost(what: str, shops: Mapping[str, Shop], load: Load, rounds: int) -> Row:
             _share_one_core({os.getpid(), *_with_descendants(roots)})
             for _ in range(WARM_UP_ROUNDS):
                 batch()
-            measures[name] = partial(_microseconds, batch, {KTHREADD, *roots})
+            measures[name] = partial(_microseconds, batch, roots | deferred)
         costs = alternate(measures, rounds)
     return compare(f"{what}, CPU time", costs[OURS], costs[PEER], unit="us", peer=PEER)
 
@@ -150,9 +151,10 @@ def transactions(shop: Shop, *, client: Callable[[Shop], DockerEngine]) -> Itera
         os.kill(pid, signal.SIGSTOP)
         return segments() - before
 
+    roots = _host_processes(shop)
     connected = segments() + 100 * SESSIONS
     engine.docker("exec", "--detach", container, *PGBENCH, *options)
-    (pid,) = eventually(partial(_named, shop, "pgbench"), bool)
+    (pid,) = eventually(partial(_named, roots, "pgbench"), bool)
     try:
         eventually(segments, lambda count: count > connected)
         os.kill(pid, signal.SIGSTOP)
@@ -161,10 +163,10 @@ def transactions(shop: Shop, *, client: Callable[[Shop], DockerEngine]) -> Itera
         os.kill(pid, signal.SIGKILL)
 
 
-def _named(shop: Shop, name: str) -> list[int]:
-    found = []
-    for pid in _with_descendants(_host_processes(shop)):
+def _named(roots: set[int], prefix: str) -> set[int]:
+    found = set()
+    for pid in _with_descendants(roots):
         with suppress(OSError):
-            if Path(f"/proc/{pid}/comm").read_text().strip() == name:
-                found.append(pid)
+            if Path(f"/proc/{pid}/comm").read_text().startswith(prefix):
+                found.add(pid)
     return found
