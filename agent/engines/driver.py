@@ -43,6 +43,7 @@ from agent.watched import wait_for
 from swarm.contract import DERIVED_MAC_OPTION, SHORT_ID
 from swarm.errors import (
     DeadlineError,
+    HostError,
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
@@ -74,6 +75,9 @@ An engine that crashes between the two calls never releases the address.
 
 RENAME_SECONDS: Final = 5.0
 """Timeout for synchronizing a change of interface name or MAC address with dockerd, in seconds."""
+
+CONFIGURE_PAUSES: Final = (1, 2, *(4,) * 30)
+"""Seconds between the attempts to configure a container's interface."""
 
 POLICY_ATTEMPTS: Final = 8
 """Maximum number of attempts to identify a container that joins a network with a policy."""
@@ -527,7 +531,7 @@ class Driver:
             setup = self._setups.get(attachment.endpoint_id)
             if setup is not None and setup.name not in {"", name}:
                 name = await _renamed(attachment, name, setup)
-            await networks.change(attachment.endpoint_id, waiting=False, interface=name)
+            await self._configure(networks, attachment, name)
             self._end_setup(attachment.endpoint_id)
             if attachment.service is None:  # Only standalone containers have unknown names.
                 await self._settled(docker_network, attachment.endpoint_id)
@@ -538,6 +542,18 @@ class Driver:
         finally:
             self._mac_changes.pop(attachment.endpoint_id, None)
             self._end_setup(attachment.endpoint_id)
+
+    async def _configure(self, networks: Networks, attachment: Attachment, name: str) -> None:
+        """Configure an interface that dockerd has moved, and repeat that if the kernel refuses."""
+        for pause in CONFIGURE_PAUSES:
+            try:
+                return await networks.change(attachment.endpoint_id, waiting=False, interface=name)
+            except HostError as error:
+                container = attachment.container_name
+                log.warning("endpoint.delayed", container=container, reason=str(error))
+            self._end_setup(attachment.endpoint_id)  # dockerd must not wait for the next attempt.
+            await asyncio.sleep(pause)
+        return await networks.change(attachment.endpoint_id, waiting=False, interface=name)
 
     def _end_setup(self, endpoint_id: str) -> None:
         setup = self._setups.pop(endpoint_id, None)

@@ -34,6 +34,11 @@ def test_a_returning_daemon_soon_avoids_a_task_that_has_ended_elsewhere():
 
 
 @pytest.mark.long
+def test_an_interface_is_configured_although_the_kernel_refuses_at_first():
+    seeds.run(scenario.simulate, range(1539, 1540), "JOINT=1")
+
+
+@pytest.mark.long
 def test_a_leader_lasts_on_slow_disks():
     seeds.run(partial(scenario.simulate, course=disks.slow_disks), range(16, 22))
 
