@@ -1,7 +1,8 @@
 """How long no write is accepted after the leader's host has vanished, against a Docker swarm.
 
 Both swarms have three managers. All packets to and from the leader's host are dropped, and
-``docker network create`` is repeated on another manager until it succeeds. The swarms are measured
+``docker config create`` is repeated on another manager until it succeeds. That is nothing but a
+write, whereas ``docker network create`` also waits for its node's session. The swarms are measured
 alternately.
 """
 
@@ -60,9 +61,7 @@ def _outage(lab: Lab, sockets: Mapping[str, Path]) -> float:
     )
     begun = time.perf_counter()
     wait_until(
-        lambda: bool(
-            _docker(sockets[others[0]], "network", "create", "-d", "overlay", f"n{time.time_ns()}")
-        ),
+        lambda: _docker(sockets[others[0]], "config", "create", f"c{time.time_ns()}", __file__),
         seconds=120,
         what="no write is accepted",
         pause=0.05,
