@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import grpc.aio
 
 from agent import daemon
-from agent.engines import docker, docker_plugin, driver, host, plugin, plugins
+from agent.engines import detect, docker, docker_plugin, driver, host, plugin, plugins
 from agent.keeper import protocol
 from agent.linux import privileges
 from agent.member import gossiping, member, restart, running
@@ -19,6 +19,7 @@ from agent.tasks import image, outage, task
 from manager.process import manager
 from manager.raft import node, thread
 from manager.rpc import access
+from swarm import contract
 
 _MANAGER_NAMES = {
     "store": "Store",
@@ -124,6 +125,7 @@ sys.modules["agent.engines.parts"] = SimpleNamespace(EngineParts=_agent_parts)
 sys.modules["manager.process.components"] = SimpleNamespace(Components=dict)
 sys.modules["agent.keeper.order_listener"] = SimpleNamespace(OrderListener=None)
 protocol.ORDERS = "orders"
+contract.TASK_LABEL = detect.TASK_LABEL
 daemon.DaemonParts = _agent_parts
 daemon._until_signalled = lambda options, *_, run=daemon._until_signalled: run(options)
 docker.Docker = _Docker
