@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
@@ -161,7 +162,7 @@ class DockerPlugin:
                 if event.kind != "container" and not event.member:
                     self.networks.changed.set()
                 elif event.action == "rename":
-                    await self._refresh_container(event.id)
+                    await self._try_refresh(event.id)
                 event = await events.get()
 
     async def _offer_dns_bypass(self, dns: DnsService) -> None:
@@ -209,7 +210,14 @@ class DockerPlugin:
         remaining = before.keys() & containers.keys()
         standalone = {containers[key] for key in remaining if not before[key].service}
         for container_id in standalone - {""}:
+            await self._try_refresh(container_id)
+
+    async def _try_refresh(self, container_id: str) -> None:
+        """Refresh a container, but only log a refusal: a damaged one must not hold up others."""
+        try:
             await self._refresh_container(container_id)
+        except EngineError as error:
+            log.warning("container.unreadable", container=container_id, reason=str(error))
 
     async def _settled(self, docker_network: str, endpoint_id: str) -> None:
         container_id = ""
@@ -225,8 +233,10 @@ class DockerPlugin:
         """Update the names, links and labels of a container's endpoints."""
         try:
             container = await self._docker.container(container_id)
-        except EngineError:
-            return  # it has been removed
+        except EngineError as error:
+            if error.code == HTTPStatus.NOT_FOUND:
+                return  # it has been removed
+            raise
         networks = await self._gate.require()
         own = {
             attachment.endpoint_id

@@ -41,6 +41,7 @@ from agent.networks.attachment import Attachment
 from agent.networks.expected import TaskEndpoint
 from agent.watched import wait_for
 from swarm.contract import DERIVED_MAC_OPTION, SHORT_ID
+from swarm.docker.client import EngineError
 from swarm.errors import (
     DeadlineError,
     HostError,
@@ -53,6 +54,7 @@ from swarm.errors import (
 from swarm.linux.netns import netns_exists
 from swarm.linux.peers import below
 from swarm.settings import policy
+from swarm.util.backoff import Backoff
 from swarm.util.disk import on_disk
 from swarm.util.ip import parse_interface
 
@@ -76,8 +78,8 @@ An engine that crashes between the two calls never releases the address.
 RENAME_SECONDS: Final = 5.0
 """Timeout for synchronizing a change of interface name or MAC address with dockerd, in seconds."""
 
-CONFIGURE_PAUSES: Final = (1, 2, *(4,) * 30)
-"""Seconds between the attempts to configure a container's interface."""
+MAX_SETUP_PAUSE: Final = 4.0
+"""Longest delay between attempts to finish an endpoint's setup, in seconds."""
 
 POLICY_ATTEMPTS: Final = 8
 """Maximum number of attempts to identify a container that joins a network with a policy."""
@@ -522,7 +524,8 @@ class Driver:
                 if netns != attachment.netns:  # it joined before we noticed a restart of dockerd
                     await networks.change(attachment.endpoint_id, netns=netns)
                     attachment = replace(attachment, netns=netns)
-                await networks.refresh_dns(attachment.container_id)
+                with contextlib.suppress(HostError):  # _finish tries again, and logs the error
+                    await networks.refresh_dns(attachment.container_id)
                 with contextlib.suppress(SwarmError):  # the task tries again, and reports the error
                     await networks.attach_expected(attachment.container_id)
                 name = await self._await_link(attachment.netns, mac or attachment.mac)
@@ -531,10 +534,7 @@ class Driver:
             setup = self._setups.get(attachment.endpoint_id)
             if setup is not None and setup.name not in {"", name}:
                 name = await _renamed(attachment, name, setup)
-            await self._configure(networks, attachment, name)
-            self._end_setup(attachment.endpoint_id)
-            if attachment.service is None:  # Only standalone containers have unknown names.
-                await self._settled(docker_network, attachment.endpoint_id)
+            await self._finish(docker_network, attachment, name)
         except (SwarmError, OSError) as error:
             log.warning(
                 "endpoint.unfinished", container=attachment.container_name, reason=str(error)
@@ -543,17 +543,31 @@ class Driver:
             self._mac_changes.pop(attachment.endpoint_id, None)
             self._end_setup(attachment.endpoint_id)
 
-    async def _configure(self, networks: Networks, attachment: Attachment, name: str) -> None:
-        """Configure an interface that dockerd has moved, and repeat that if the kernel refuses."""
-        for pause in CONFIGURE_PAUSES:
+    async def _finish(self, docker_network: str, attachment: Attachment, interface: str) -> None:
+        """Configure an interface that dockerd has moved, and look up its container's names.
+
+        If the kernel or the engine fails, this is repeated for as long as the endpoint exists.
+        """
+        endpoint_id = attachment.endpoint_id
+        backoff = Backoff(1, MAX_SETUP_PAUSE)
+        reason = None
+        while (networks := self._gate.current) and networks.local.attachment(endpoint_id):
             try:
-                return await networks.change(attachment.endpoint_id, waiting=False, interface=name)
-            except HostError as error:
-                container = attachment.container_name
-                log.warning("endpoint.delayed", container=container, reason=str(error))
-            self._end_setup(attachment.endpoint_id)  # dockerd must not wait for the next attempt.
-            await asyncio.sleep(pause)
-        return await networks.change(attachment.endpoint_id, waiting=False, interface=name)
+                await networks.change(endpoint_id, waiting=False, interface=interface)
+                if reason is not None:  # The change may have failed only in its update of DNS.
+                    await networks.refresh_dns(attachment.container_id)
+                self._end_setup(endpoint_id)
+                if attachment.service is None:  # Only standalone containers have unknown names.
+                    await self._settled(docker_network, endpoint_id)
+            except (HostError, UnavailableError, EngineError) as error:
+                if str(error) != reason:
+                    reason = str(error)
+                    container = attachment.container_name
+                    log.warning("endpoint.delayed", container=container, reason=reason)
+                self._end_setup(endpoint_id)  # dockerd must not wait for the next attempt.
+                await asyncio.sleep(backoff.failed())
+            else:
+                return
 
     def _end_setup(self, endpoint_id: str) -> None:
         setup = self._setups.pop(endpoint_id, None)

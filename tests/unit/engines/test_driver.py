@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 from support.samples.networks import SampleNode, network, published
 from support.waiting import until
 
@@ -19,7 +20,9 @@ from agent.engines.docker import Container
 from agent.engines.driver import Driver
 from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.tasks.endpoints import task_endpoints
+from swarm.docker.client import EngineError
 from swarm.errors import (
+    HostError,
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
@@ -319,3 +322,53 @@ def test_a_namespace_is_found_after_a_restart_of_dockerd(root: str, moved: str) 
     made.root = Path(root)
     before = moved.replace("/proc/8", "/proc/7")
     assert made.relocate(before) == moved
+
+
+def fail_at_first(monkeypatch, owner, name, error, times):
+    """Let an asynchronous method raise an error for some calls; return the remaining errors."""
+    method, errors = getattr(owner, name), [error] * times
+
+    async def call(*args, **kwargs):
+        if errors:
+            raise errors.pop()
+        return await method(*args, **kwargs)
+
+    monkeypatch.setattr(owner, name, call)
+    monkeypatch.setattr(module, "MAX_SETUP_PAUSE", 0)
+    return errors
+
+
+@pytest.mark.parametrize(
+    ("part", "name", "error"),
+    [
+        ("dataplane", "settle", HostError("no memory")),
+        ("dns", "serve", HostError("too many open files")),
+        ("driver", "_settled", UnavailableError("the engine is not responding")),
+        ("driver", "_settled", EngineError(500, "internal error")),
+    ],
+)
+async def test_a_setup_is_completed_after_any_number_of_failures(
+    world, monkeypatch, part, name, error
+):
+    async with engine(world) as dockerd:
+        await dockerd.create_endpoint(await dockerd.request_address())
+        await dockerd.join()
+        owner = getattr(dockerd if part == "driver" else world, part)
+        errors = fail_at_first(monkeypatch, owner, name, error, 100)
+        with capture_logs() as logs:
+            await until(lambda: bool(dockerd.started))
+        assert not errors
+        assert published(world).name == "web"
+        assert world.dataplane.endpoints[ENDPOINT].netns == SANDBOX
+        delays = [entry["reason"] for entry in logs if entry["event"] == "endpoint.delayed"]
+        assert delays == [str(error)]
+
+
+async def test_a_failing_setup_ends_with_its_endpoint(world, monkeypatch):
+    async with engine(world) as dockerd:  # It waits for the driver's tasks at the end.
+        errors = fail_at_first(monkeypatch, dockerd.driver, "_settled", UnavailableError(), 10**5)
+        await dockerd.create_endpoint(await dockerd.request_address())
+        await dockerd.join()
+        await until(lambda: len(errors) < 10**5)
+        await dockerd.networks.detach(ENDPOINT)
+    assert errors
