@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+import structlog
+
 from agent.dataplane.drivers import (
     announcements,
     container,
@@ -65,6 +67,8 @@ _ROUTE_KINDS: Final = {
     "unreachable": rtnetlink.RTN_UNREACHABLE,
 }
 
+log = structlog.get_logger(component="agent.dataplane")
+
 
 def execute(
     operations: Sequence[Operation],
@@ -112,12 +116,17 @@ def _rewrite_tables(
     It does not if another program has changed a table's hooks, or the types of its sets.
     """
     rewrites = {}
+    names = []
     for operation in batch:
         item = operation.object
         if isinstance(item, objects.PlannedTable) and _replaces(operation):
             listing = compare.read(nft, Table(name=item.definition.name))
             if transactions := rewrite.in_place(item.definition, listing):
                 rewrites[item.key] = transactions
+                names.append(item.definition.name)
+            elif listing is not None:
+                reason = "another program has changed its flags or hooks"
+                log.warning("nftables.recreated", tables=[item.definition.name], reason=reason)
     if not rewrites:
         return False
     change = []
@@ -133,7 +142,8 @@ def _rewrite_tables(
         for commands in filter(None, (change, cleanup)):
             nft.run("\n".join(commands))
             on_transaction()
-    except NftablesError:
+    except NftablesError as error:
+        log.warning("nftables.recreated", tables=names, reason=str(error))
         return False
     return True
 

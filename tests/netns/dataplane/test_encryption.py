@@ -141,6 +141,27 @@ def test_new_rules_leave_the_guard_attached(world: Overlay) -> None:
     assert state == wanted
 
 
+@pytest.mark.parametrize(
+    ("damage", "events"),
+    [
+        ("flush table {0}", []),
+        ("add chain {0} forward {{ policy drop; }}", ["nftables.recreated"]),
+        (
+            "flush table {0}; delete set {0} vnis; add set {0} vnis {{ type ipv6_addr; }}",
+            ["nftables.recreated"],
+        ),
+    ],
+)
+def test_a_guard_that_has_to_be_recreated_is_logged(world, damage, events):
+    one, _ = world.pair(planes=0)
+    wanted = keyed(protection(one))
+    one.call(dataplanes.ipsec, one.settings, plan(wanted, {}))
+    one.sh(f"nft '{damage.format('inet overswarm-ipsec')}'")
+    state, _ = one.call(dataplanes.ipsec, one.settings, (), wanted)
+    repair = (dataplanes.ipsec, one.settings, plan(wanted, state))
+    assert one.call(dataplanes.logged_warnings, *repair) == events
+
+
 @pytest.mark.parametrize("port", [4789, pytest.param(4790, marks=pytest.mark.long)])
 def test_the_rules_drop_packets_in_both_directions(world: Overlay, network: Any, port: int) -> None:
     """The rules match and count the packets of one VNI.

@@ -287,6 +287,15 @@ def send_encrypted_probe(vni: int, vtep: Any) -> bool:
     return asyncio.run_coroutine_threadsafe(send(), planes[-1].loop).result(60)
 
 
+def logged_warnings(function: Any, *args: Any) -> list[str]:
+    """Call a function, and return the names of the warnings that it has logged."""
+    from structlog.testing import capture_logs
+
+    with capture_logs() as entries:
+        function(*args)
+    return [entry["event"] for entry in entries if entry["log_level"] == "warning"]
+
+
 def link_formats(node: Any) -> dict[Any, str]:
     return {peer: link.format for peer, link in node.encryption._links.items()}
 
