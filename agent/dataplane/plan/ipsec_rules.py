@@ -11,7 +11,15 @@ from typing import Final
 
 from agent.dataplane.names import DEVICE_GROUP, ENCRYPTED_SOURCE_PORTS, IPSEC_REQID, IPSEC_TABLE
 from agent.dataplane.plan.firewall import build_table
-from agent.dataplane.plan.matches import HAS_VNI, ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI
+from agent.dataplane.plan.matches import (
+    FROM_ENCRYPTED_PORT,
+    FROM_PLAIN_PORT,
+    HAS_VNI,
+    ICMP_ERRORS,
+    IP,
+    IS_ESP_IN_UDP,
+    VNI,
+)
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_SPI, PROBE_VNI, VXLAN_FLAGS
 from agent.nft.table import Chain
@@ -19,6 +27,7 @@ from swarm.util.ip import IPAddress
 
 _SETS: Final = {"vnis": f"typeof {VNI}"}
 _FIRST_ENCRYPTED_PORT: Final = ENCRYPTED_SOURCE_PORTS[0]
+_HAS_NO_CHECKSUM: Final = "@th,48,16 0"
 _DECRYPTED: Final = tuple(f"ipsec in spnum {layer} reqid {IPSEC_REQID}" for layer in range(3))
 """Matches for packets that our associations decrypted, inside up to two layers of other IPsec."""
 
@@ -41,9 +50,13 @@ def ipsec_tables(
     """
     vxlan = _encrypted_vxlan(port)
     drop_plain_text = (f"{vxlan} counter drop", *_icmp_jumps(port))
-    # Packets that are about to be encrypted still look like VXLAN in the postrouting hook.
-    # The host's own IPsec is no substitute for ours, because it may end at a gateway.
-    sent = (f"{HAS_VNI} udp dport {port} ipsec out reqid {IPSEC_REQID} accept", *drop_plain_text)
+    sent = (
+        f"{IS_ESP_IN_UDP} meta l4proto udp accept",
+        # Packets that are about to be encrypted still look like VXLAN in the postrouting hook.
+        # The host's own IPsec is no substitute for ours, because it may end at a gateway.
+        f"ipsec out reqid {IPSEC_REQID} meta l4proto udp accept",
+        *drop_plain_text,
+    )
     # Another host's packet must not get encrypted here, and a decrypted one must not travel on.
     forwarded = [f"{vxlan} counter drop"]
     forwarded += [f"{decrypted} counter drop" for decrypted in _DECRYPTED]
@@ -54,7 +67,7 @@ def ipsec_tables(
         "output": Chain("postrouting priority 300", sent),
     }
     if esp_socket is not None:
-        chains["esp-in-udp"] = _redirect_chain(port, *esp_socket)
+        chains |= _redirect_chains(port, *esp_socket)
     yield build_table("inet", IPSEC_TABLE, chains, sets=_SETS)
 
     egress = {}
@@ -85,12 +98,11 @@ def _input_chains(port: int, *, translated: bool) -> dict[str, Chain]:
     Compatibility with 0.7 and earlier: after a downgrade, they recreate the table, with the chain
     "input" at priority -300. Ours comes before it, so that a packet meets at least one of them.
     """
-    accept = "udp checksum set 0 accept" if translated else "accept"
-    from_encrypted_port = f"udp sport >= {_FIRST_ENCRYPTED_PORT}"
+    accept = f"udp dport {port} udp checksum set 0 accept" if translated else "accept"
     rules = (
         # The common packets: ESP in UDP as it arrives, and what it contained.
-        f"{IS_ESP_IN_UDP} udp dport {port} meta ipsec missing accept",
-        f"udp dport {port} {from_encrypted_port} {_DECRYPTED[0]} {accept}",
+        f"{IS_ESP_IN_UDP} meta l4proto udp meta ipsec missing accept",
+        f"{_DECRYPTED[0]} {FROM_ENCRYPTED_PORT} {accept}",
         f"udp dport {port} goto input-tunnel",
         # Containers have raw sockets by default, so they could send IP protocol 50.
         f"meta l4proto 50 iifgroup {DEVICE_GROUP} drop",
@@ -100,7 +112,7 @@ def _input_chains(port: int, *, translated: bool) -> dict[str, Chain]:
     tunnel.append(f"{vxlan} counter drop")
     # Docker may still send on a network that this node has left. Neither the VNI nor the source
     # port would identify an ICMP error about such a packet, so no firewall may get to reject it.
-    tunnel += [f"{decrypted} udp sport < {_FIRST_ENCRYPTED_PORT} drop" for decrypted in _DECRYPTED]
+    tunnel += [f"{decrypted} {FROM_PLAIN_PORT} drop" for decrypted in _DECRYPTED]
     return {
         "input-guard": Chain("input priority -301", rules),
         "input-tunnel": Chain("", tuple(tunnel)),
@@ -130,17 +142,23 @@ def _icmp_chains() -> dict[str, Chain]:
     return chains
 
 
-def _redirect_chain(port: int, address: IPAddress, socket_port: int) -> Chain:
-    """Return the chain that passes ESP in UDP to its socket, after the host's firewall."""
+def _redirect_chains(port: int, address: IPAddress, socket_port: int) -> dict[str, Chain]:
+    """Return the chains that pass ESP in UDP to its socket, after the host's firewall."""
     is_probe = f"@th,64,32 {PROBE_SPI:#x} {VNI} {{ {OLD_PROBE_VNI}, {PROBE_VNI} }}"
     # In IPv4 a checksum of 0 means "none", but nftables would update it like any other.
     clear_checksum = "udp checksum set 0" if address.version == 4 else ""
-    rules = (
-        f"{is_probe} udp dport {port} @th,64,32 set {VXLAN_FLAGS:#x} {clear_checksum}",
-        # A raw write is cheaper, but updates no checksum.
-        f"{IS_ESP_IN_UDP} udp dport {port} udp checksum < 1 @th,16,16 set {socket_port} accept",
-        f"{IS_ESP_IN_UDP} udp dport {port} udp dport set {socket_port} {clear_checksum} accept",
+    received = (
+        f"{IS_ESP_IN_UDP} udp dport {port} goto esp-redirect",
         # Only redirected packets may reach the socket, because their senders have been checked.
-        f"udp dport {socket_port} {IP[address.version]} daddr {address} drop",
+        f"th dport {socket_port} meta l4proto udp {IP[address.version]} daddr {address} drop",
     )
-    return Chain("input priority 500", rules)
+    redirect = (
+        f"{is_probe} @th,64,32 set {VXLAN_FLAGS:#x} {clear_checksum} accept",
+        # A raw write is cheaper, but updates no checksum.
+        f"{_HAS_NO_CHECKSUM} @th,16,16 set {socket_port} accept",
+        f"udp dport set {socket_port} {clear_checksum}",
+    )
+    return {
+        "esp-in-udp": Chain("input priority 500", received),
+        "esp-redirect": Chain("", redirect),
+    }

@@ -9,10 +9,10 @@ from __future__ import annotations
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
-from agent.dataplane.names import ENCRYPTED_SOURCE_PORTS, LIVENESS_LOG_GROUP, LIVENESS_TABLE
+from agent.dataplane.names import LIVENESS_LOG_GROUP, LIVENESS_TABLE
 from agent.dataplane.plan.liveness_detector import Path
 from agent.dataplane.plan.liveness_probe import Origins
-from agent.dataplane.plan.matches import IP, VNI
+from agent.dataplane.plan.matches import FROM_ENCRYPTED_PORT, FROM_PLAIN_PORT, IP, VNI
 from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_VNI
 from agent.nft.table import Chain, Elements, Table
 
@@ -52,15 +52,14 @@ def table(port: int, version: int) -> Table:
     """Return the table for tunnels with this UDP port and IP version."""
     ip = IP[version]
     address = f"ipv{version}_addr"
-    first_encrypted, _ = ENCRYPTED_SOURCE_PORTS
     # Probes and their answers must not count as traffic, or probing would never end.
     is_traffic = (
         f"{_IS_UNICAST} {_ETHER_TYPE} != {_ARP} {VNI} != {PROBE_VNI} {VNI} != {OLD_PROBE_VNI}"
     )
     sent = []
-    for kind, comparison in (("plain", "<"), ("encrypted", ">=")):
+    for kind, source_port in (("plain", FROM_PLAIN_PORT), ("encrypted", FROM_ENCRYPTED_PORT)):
         sent.append(
-            f"udp sport {comparison} {first_encrypted} {ip} daddr != @{kind} "
+            f"{source_port} {ip} daddr != @{kind} "
             f"{is_traffic} {ip} daddr @peers add @{kind} {{ {ip} daddr }} {_log(f'used {kind}')}"
         )
     received = f"{_IS_ARP_REPLY} udp dport {port} {_IS_VXLAN} {ip} saddr @peers goto answer"

@@ -3,23 +3,38 @@
 ``@th,OFFSET,LENGTH`` selects bits from the start of the UDP or ICMP header.
 
 Every tunnel packet passes many rules, and so does each of its encrypted segments. A rule therefore
-begins with the match that rejects most of them. Raw matches of one or two aligned bytes are the
-cheapest: ``udp dport`` takes two comparisons, and a set lookup several times as long.
+begins with the match that rejects most of them. The kernel evaluates only these inline: loads of
+1, 2 or 4 aligned bytes, masks of 4 bytes, and tests for equality. Anything else costs at least
+twice as much, and ``udp dport`` is two matches: the protocol and ``th dport``.
 
 Source: RFC 7348 (VXLAN), RFC 3948 (ESP in UDP), RFC 792 and RFC 4443 (ICMP).
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, NamedTuple
+
+from agent.dataplane.names import ENCRYPTED_SOURCE_PORTS
 
 IP: Final = {4: "ip", 6: "ip6"}
 """The nftables keyword for each IP version."""
 VNI: Final = "@th,96,24"
-HAS_VNI: Final = "@th,64,8 & 0x08 != 0"
+HAS_VNI: Final = "@th,64,32 & 0x08000000 != 0"
 """Matches VXLAN's I flag, without which the kernel refuses a packet."""
 IS_ESP_IN_UDP: Final = "@th,64,8 0x80"
 """Matches the first byte of our SPIs, which is in the place of VXLAN's flags."""
+
+_ENCRYPTED_PORT_BITS: Final = ENCRYPTED_SOURCE_PORTS[0] << 16
+"""The leading bits of the UDP header that are all set in exactly the encrypted source ports."""
+FROM_ENCRYPTED_PORT: Final = f"@th,0,32 & {_ENCRYPTED_PORT_BITS:#x} == {_ENCRYPTED_PORT_BITS:#x}"
+FROM_PLAIN_PORT: Final = f"@th,0,32 & {_ENCRYPTED_PORT_BITS:#x} != {_ENCRYPTED_PORT_BITS:#x}"
+
+
+def any_vni(vnis: Iterable[int]) -> str:
+    """Return a match for these VNIs. It is cheaper than a lookup of :data:`VNI`."""
+    words = ", ".join(f"{vni << 8:#x}" for vni in sorted(vnis))
+    return f"@th,96,32 & 0xffffff00 == {{ {words} }}"
 
 
 class IcmpError(NamedTuple):

@@ -65,16 +65,17 @@ def host_table(*, udp_policy: bool) -> Table:
     affect all other traffic too, such as masqueraded DNS queries, each of which occupies a port.
     """
     closing = f"{_IS_CLOSING} ct status & (snat | dnat) != 0 goto closing"
-    leaving = [closing]
+    hooks = {
+        "input": Chain("input priority 120", (closing,)),
+        "postrouting": Chain("postrouting priority 120", (closing,)),
+    }
     policies = {}
     if udp_policy:
         seconds = f"unreplied: {UDP_TIMEOUT}, replied: {UDP_TIMEOUT}"
         policies["mesh-udp"] = f"protocol udp; policy = {{ {seconds} }}"
-        leaving.append(f'oifname "{MESH_DEVICE}" meta l4proto udp ct timeout set "mesh-udp"')
-    hooks = {
-        "input": Chain("input priority 120", (closing,)),
-        "postrouting": Chain("postrouting priority 120", tuple(leaving)),
-    }
+        set_policy = f'meta l4proto udp oifname "{MESH_DEVICE}" ct timeout set "mesh-udp"'
+        # NAT chains see only a connection's first packet, and only until one has translated it.
+        hooks["new-clients"] = Chain("postrouting priority -198", (set_policy,), "nat")
     return _table(hooks, policies)
 
 

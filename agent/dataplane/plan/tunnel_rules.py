@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from agent.dataplane.names import TUNNEL_TABLE, TUNNEL_ZONE
 from agent.dataplane.plan.firewall import build_table
-from agent.dataplane.plan.matches import HAS_VNI, ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI
+from agent.dataplane.plan.matches import HAS_VNI, ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI, any_vni
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.table import Chain
 from swarm.linux.nftables import Listing
@@ -47,8 +47,9 @@ def table(
     error_zone = f"{ICMP_ERRORS[version].about_port(port)} {set_zone}"
     checked = []
     if vnis:
-        checked.append(f"{HAS_VNI} {tunnel} {VNI} {_any_of(vnis)} goto members")
+        checked.append(f"{HAS_VNI} udp dport {port} {any_vni(vnis)} goto members")
     checked.append(f"{IS_ESP_IN_UDP} {ip} saddr != @senders udp dport {port} drop")
+    members = (f"{ip} saddr @senders accept", f"meta nfproto ipv{version} counter drop")
     # The packets of the host's tunnels belong to the user whose data they carry; ours have no
     # owner. The remotes matter because another node may have a network with the same VNI.
     exempt = []
@@ -61,7 +62,7 @@ def table(
         "input": Chain("prerouting priority -290", (zone, error_zone)),
         # Fragments are reassembled and IPsec is removed before this hook.
         "senders": Chain("input priority -300", tuple(checked)),
-        "members": Chain("", (f"{ip} saddr @senders accept", "counter drop")),
+        "members": Chain("", members),
         "output": Chain("output priority -290", (zone, f"meta skuid != 0 {tunnel} goto users")),
         "users": Chain("", (*exempt, "counter drop")),
         # The first translation of a connection is final, and these change nothing.

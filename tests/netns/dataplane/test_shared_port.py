@@ -118,6 +118,17 @@ def test_the_hosts_tunnel_works_for_all_users_and_opens_no_network(world):
     assert rejected(one, "users") == before + 2
 
 
+@pytest.mark.parametrize("v6", [False, True])
+def test_reserved_bits_do_not_hide_a_strangers_packet(world, v6):
+    one, outside = world.pair(NET, planes=1, v6=v6)
+    others = (header(VNI + 1), header(VNI << 8), header(VNI, flags=0x77))
+    ours = (header(VNI, flags=0xFF), b"\x08\xff\xff\xff" + VNI.to_bytes(3) + b"\xff", header(VNI))
+    for data in (*others, *ours):
+        outside.call(packets.send_payload, str(one.vtep), 4789, data)
+    assert outside.call(packets.ping_until, str(one.vtep), packets.PATIENCE)  # behind them
+    eventually(lambda: rejected(one, "members"), len(ours))
+
+
 @pytest.mark.parametrize("vni", [1, VNI])
 def test_a_tunnel_keeps_a_vni_that_it_had_first(world, vni):
     one, outside = world.pair(planes=1)

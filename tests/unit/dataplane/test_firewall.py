@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 import ipaddress
+from collections import Counter
 
+from agent.balancer.rules import PUBLISHED_PORTS
 from agent.dataplane import OverlayNetwork, OverlaySubnet
-from agent.dataplane.plan import firewall, ipsec_rules, multicast
+from agent.dataplane.plan import (
+    firewall,
+    ipsec_rules,
+    liveness_rules,
+    multicast,
+    timeouts,
+    tunnel_rules,
+)
 
 SUBNET = OverlaySubnet(
     cidr=ipaddress.ip_network("10.0.0.0/24"), gateway=ipaddress.ip_address("10.0.0.1"), vni=4097
@@ -29,8 +38,8 @@ def test_the_previous_release_recognises_the_tables() -> None:
         "780d2daafbe2c9ec",  # but for this one, which now admits errors about the MTU
         "6666c0a97b704632",
         "0017ae5392737c79",
-        "be4165351a178486",  # and these two, which have changed again since 0.7.0
-        "56d1c0b8f619f3c6",
+        "c6186cbcc15297ed",  # and these two, which have changed again since 0.7.0
+        "37a6b8c3f5cf7fe0",
         "a239afcdd17f6991",
         "c937544686dabad6",  # and this one, which now matches our interfaces by their group
         "cae0a7041ecda8bf",
@@ -38,6 +47,23 @@ def test_the_previous_release_recognises_the_tables() -> None:
     ]
     found = [list(table.definition.chains)[-1] for table in TABLES]
     assert found == [f"layout-{digest}" for digest in digests]
+
+
+def test_a_tunnel_packet_passes_few_filter_chains_on_the_host() -> None:
+    """Each one costs every encrypted segment time; see "The host's chains" in dataplane.md."""
+    planned = (
+        tunnel_rules.table(4789, 4, [4097]),
+        *ipsec_rules.ipsec_tables(4789, (2, "eth0"), esp_socket=(SUBNET.gateway, 61400)),
+        firewall.outbound_table(4789),
+        firewall.closed_table([4, 6]),
+    )
+    tables = [table.definition for table in planned]
+    tables += [liveness_rules.table(4789, 4), timeouts.host_table(udp_policy=True)]
+    tables.append(PUBLISHED_PORTS.table)
+    chains = (chain for table in tables for chain in table.chains.values() if chain.hook)
+    hooks = Counter(chain.hook.split()[0] for chain in chains if chain.type != "nat")
+    del hooks["forward"]
+    assert hooks == {"prerouting": 3, "input": 5, "output": 2, "postrouting": 2, "egress": 1}
 
 
 def test_a_table_is_replaced_in_one_transaction() -> None:
