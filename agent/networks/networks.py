@@ -107,6 +107,7 @@ class Networks:
         self.unconfirmed: set[str] = set()
         self._detaching: set[str] = set()
         """The IDs of the endpoints whose removal from the kernel has begun, but not succeeded."""
+        self._cleanup_deadlines: list[float] = []
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._lost_ports: dict[str, str] = {}  # why they were not restored, by endpoint id
         dataplane.on_new_mac = lambda id_, mac: operations.start(self.change(id_, mac=mac))
@@ -469,12 +470,25 @@ class Networks:
     async def unless_stalled(self, cleanup: Awaitable[None]) -> None:
         """Wait for a detach, but let it continue in the background if the data plane stalls.
 
-        An engine reports a container's exit only after its network plugin has answered.
+        An engine reports a container's exit only after its network plugin has answered several
+        calls. So all unfinished clean-ups share the deadline of the oldest one.
         """
+        now = asyncio.get_running_loop().time()
         seconds = 0 if self._dataplane.stalled_seconds else DATAPLANE_TIMEOUT
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await cleanup
+        deadline = now + seconds
+        try:
+            async with asyncio.timeout_at(min([deadline, *self._cleanup_deadlines])):
+                await self._clean_up(cleanup, deadline)
+        except TimeoutError:
+            await asyncio.sleep(0)  # Let it take its first step, which withdraws the endpoint.
+
+    @_operation
+    async def _clean_up(self, cleanup: Awaitable[None], deadline: float) -> None:
+        self._cleanup_deadlines.append(deadline)
+        try:
+            await cleanup
+        finally:
+            self._cleanup_deadlines.remove(deadline)
 
     @_operation
     async def hand_back(self, /, endpoint_id: str, interface: str) -> None:

@@ -39,6 +39,11 @@ def test_an_interface_is_configured_although_the_kernel_refuses_at_first():
 
 
 @pytest.mark.long
+def test_an_exit_at_the_very_start_of_a_stall_is_reported_in_time():
+    seeds.run(scenario.simulate, range(3198, 3199), "JOINT=1")
+
+
+@pytest.mark.long
 def test_a_leader_lasts_on_slow_disks():
     seeds.run(partial(scenario.simulate, course=disks.slow_disks), range(16, 22))
 

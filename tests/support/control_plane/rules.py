@@ -25,7 +25,7 @@ STOPPED_ENDPOINTS = 10
 """From the end of a short outage until the tasks of a stopped daemon are reachable again."""
 LEASE = 65
 """From a daemon's stop until its tasks run elsewhere: the lease and their grace period, plus 10."""
-EXIT = 30
+EXIT = 20
 """From the exit of a task until the managers know of it, while the kernel hangs."""
 STOP = 35
 """From SIGTERM until the daemon has exited, whatever hangs."""

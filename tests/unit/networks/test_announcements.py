@@ -116,6 +116,21 @@ async def test_a_withdrawn_endpoint_never_returns(world, seed):
             assert not world.gossip.entries
 
 
+async def test_an_engine_waits_only_once_for_a_slow_data_plane(world, monkeypatch):
+    """It makes two calls for each network of a container before it reports the exit."""
+    async with world.start() as networks:
+        endpoint_id = await serving(networks)
+        with stalled(world.dataplane, "settle", "detach"):
+            monkeypatch.setattr("agent.networks.networks.DATAPLANE_TIMEOUT", 0.01)
+            await networks.unless_stalled(networks.hand_back(endpoint_id, "ov1"))
+            monkeypatch.setattr("agent.networks.networks.DATAPLANE_TIMEOUT", 3600)
+            await asyncio.wait_for(networks.unless_stalled(networks.detach(endpoint_id)), 60)
+            assert networks.attachments()
+        await until(lambda: not networks.attachments())
+        await networks.unless_stalled(networks.detach(await serving(networks)))
+        assert not networks.attachments(), "it waits again once the data plane has caught up"
+
+
 async def test_an_engine_does_not_wait_for_a_stalled_detach(world):
     async with world.start() as networks:
         endpoint_id = await serving(networks)
