@@ -1,9 +1,9 @@
 """Decides what to announce about the tasks that an earlier agent has left.
 
-A task's saved stage says what it did before the restart. Since then it may have exited, or been
-replaced on another node. It stays a backend unless there is evidence of that, until its
-:class:`~agent.tasks.task.ServiceTask` confirms it. That takes a manager and the container engine,
-either of which may be away for long.
+A task's saved stage says what it did before the restart. Since then it may have exited, become
+unhealthy, or been replaced on another node. It stays a backend unless there is evidence of that,
+until its :class:`~agent.tasks.task.ServiceTask` confirms it. That takes a manager and the container
+engine, either of which may be away for long.
 """
 
 from __future__ import annotations
@@ -93,6 +93,8 @@ class AdoptedTasks:
         if endpoint.netns in self._empty:
             return Exposure.NONE, "its container has no process"
         if not self._is_unwanted(endpoint):
+            if endpoint.container_id in self._networks.unhealthy:
+                return Exposure.DRAINING, "its health check has failed"
             if self._seems_replaced(endpoint):
                 return Exposure.DRAINING, "another task serves in its slot"
             return Exposure.FULL, "it still runs"

@@ -14,6 +14,7 @@ from agent.keeper.order_files import record_stop_signal, stop_signals
 from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
+from agent.tasks.adopted_health import watch_adopted_health
 from agent.tasks.container import Command, Observed, ResumeAgainError, TaskContainer
 from agent.tasks.exec import serve_commands
 from agent.tasks.host import ImageHost
@@ -82,6 +83,7 @@ class TaskRunner:
             group.create_task(publish_logs(self._session, self._containers))
             group.create_task(serve_commands(self._session, self._exec))
             group.create_task(self._delete_orphans())
+            group.create_task(watch_adopted_health(self._host))
             session = self._session
             assignments = session.changes.values(lambda: (session.tasks(), self._stand_ins()))
             async for tasks, _ in assignments:
