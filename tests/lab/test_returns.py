@@ -91,6 +91,62 @@ def test_a_short_restart_without_a_manager_fails_no_request(hosts):
     assert running(hosts) == before
 
 
+def test_a_task_that_has_become_unhealthy_is_no_backend_without_a_manager(hosts):
+    lab, engine = hosts.lab, hosts.engines["w1"]
+    hosts.docker(
+        "m1", "service", "create", "-d", "--no-resolve-image", "--name=checked", "-p", "8082:80",
+        "--constraint=node.hostname==w1", "--stop-signal=KILL", "--health-cmd=test ! -e /sick",
+        "--health-interval=1s", "--health-retries=1", IMAGE, "httpd", "-f", "-h", "/www",
+    )  # fmt: skip
+
+    def is_backend():
+        rows = (row for host in HOSTS for row in table(hosts, host))
+        return [serves for name, serves in rows if name.startswith("checked.")]
+
+    try:
+        eventually(is_backend, [True, True])
+        container = engine.docker("ps", "-q", "--filter=name=checked").strip()
+        sick = engine.process_directory(container) / "root/sick"
+        stop(lab, "w1", signal.SIGTERM)
+        with stalls.suspended(processes.find_module(lab.state, "m1", "manager")):
+            sick.touch()
+            lab.start("w1")
+            eventually(lambda: table(hosts, "w1"), bool)
+            eventually(lambda: any(is_backend()), False)
+            sick.unlink()
+            eventually(is_backend, [True, True])
+    finally:
+        hosts.docker("m1", "service", "rm", "checked")
+    settle(hosts)
+
+
+def test_a_standalone_container_that_ends_while_its_engine_hangs_loses_its_name(hosts):
+    lab, engine = hosts.lab, hosts.engines["w1"]
+    names = ("first", "second", "survivor")
+    hosts.docker("m1", "network", "create", "-d", "overlay", "--attachable", "open")
+    for host, name in (("m1", "client"), *(("w1", name) for name in names)):
+        hosts.docker(host, "run", "-d", f"--name={name}", "--network=open", IMAGE, "sleep", "3600")
+
+    def resolved():
+        lookup = ("exec", "client", "nslookup", "-type=a")
+        return [
+            name for name in names if "Name:" in hosts.engines["m1"].attempt(*lookup, name).stdout
+        ]
+
+    eventually(resolved, list(names))
+    first, second, _ = map(engine.process_directory, names)
+    with engine.paused():
+        announced.kill(first)
+        eventually(resolved, ["second", "survivor"])
+        stop(lab, "w1", signal.SIGTERM)
+        announced.kill(second)
+        lab.start("w1")
+        eventually(resolved, ["survivor"])
+    engine.docker("rm", "-f", *names)
+    hosts.engines["m1"].docker("rm", "-f", "client")
+    settle(hosts)
+
+
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     ("restarts", "lengths"),

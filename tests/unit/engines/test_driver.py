@@ -15,9 +15,11 @@ from support.samples.networks import SampleNode, network, published
 from support.waiting import until
 
 from agent.engines import driver as module
+from agent.engines import ended_containers
 from agent.engines.detect import TASK_OPTION
 from agent.engines.docker import Container
 from agent.engines.driver import Driver
+from agent.engines.host import EngineState, HostEngine, Phase
 from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.tasks.endpoints import task_endpoints
 from swarm.docker.client import EngineError
@@ -322,6 +324,27 @@ def test_a_namespace_is_found_after_a_restart_of_dockerd(root: str, moved: str) 
     made.root = Path(root)
     before = moved.replace("/proc/8", "/proc/7")
     assert made.relocate(before) == moved
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_after_an_outage_the_engine_decides_about_a_container_without_a_process(
+    world, monkeypatch, has_ended
+):
+    monkeypatch.setattr(ended_containers, "INTERVAL", 0)
+    monkeypatch.setattr(ended_containers, "CATCH_UP", 0)
+    host = HostEngine(None)
+    async with engine(world) as dockerd, asyncio.TaskGroup() as group:
+        await dockerd.run()
+        hide = ended_containers.hide_ended_containers(host, dockerd.networks, lambda paths: paths)
+        hiding = group.create_task(hide)
+        await until(lambda: published(world) is None)
+        assert world.gossip.entries, "its address stays reachable"
+        if has_ended:
+            await dockerd.call("NetworkDriver.Leave", EndpointID=ENDPOINT)
+        host.state.set(EngineState(phase=Phase.UP))
+        await asyncio.sleep(0.05)
+        await until(lambda: (published(world) is None) is has_ended)
+        hiding.cancel()
 
 
 def fail_at_first(monkeypatch, owner, name, error, times):
