@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from agent.dataplane.kernel.kernel import Kernel
+from agent.dataplane.kernel.runner import PlanRunner
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.stall_watch import StallWatch
@@ -38,6 +39,7 @@ class Worker:
         self._thread: ThreadPoolExecutor
         self.reconciler: Reconciler | None = None
         self.kernel: Kernel
+        self._runner: PlanRunner  # It outlasts the reconciler, because a stall outlasts a stop.
         self.failures = 0
         self._pending: deque[Future[Any]] = deque()
         self.watch = StallWatch(self._position, stall_changed)
@@ -50,6 +52,7 @@ class Worker:
             loop = asyncio.get_running_loop()
             self.kernel = await loop.run_in_executor(self._thread, Kernel, settings)
             self.reconciler = Reconciler(settings, self.kernel)
+            self._runner = self.reconciler.runner
             try:
                 yield
             finally:
@@ -96,9 +99,9 @@ class Worker:
         """Return the running call and the count of kernel operations, or None if none runs."""
         while self._pending and self._pending[0].done():
             self._pending.popleft()
-        if not self._pending or self.reconciler is None:
+        if not self._pending:
             return None
-        return self._pending[0], self.reconciler.runner.operations
+        return self._pending[0], self._runner.operations
 
     async def run_in(self, place: Place, step: Callable[[Nftables], T]) -> T:
         return await self.call(lambda node: node.run_in(place, step))

@@ -39,4 +39,6 @@ def test_a_docker_task_that_exits_is_replaced_and_the_daemon_stops():
             assert "non-zero exit (137)" in hosts.docker("m1", "service", "ps", "--no-trunc", "web")
             os.kill(daemon, signal.SIGTERM)
             eventually(lambda: "State:\tZ" in Path(f"/proc/{daemon}/status").read_text(), True)
-        assert "daemon.stop.overdue" in lab.state.log("w1").read_text()
+        while_stopping = lab.state.log("w1").read_text().partition("daemon.stopping")[2]
+        assert "daemon.stop.overdue" in while_stopping
+        assert "node.recovered" not in while_stopping

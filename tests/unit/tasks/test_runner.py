@@ -109,6 +109,7 @@ class FakeNetworks:
     balancing: Any = None
     is_stalled: bool = False
     withdrawn: set[str] = field(default_factory=set)
+    unconfirmed: frozenset[str] = frozenset()
     confirmed: list[str] = field(default_factory=list)
     clients: Any = field(default_factory=lambda: create_autospec(ClientFilter, instance=True))
 
