@@ -200,11 +200,17 @@ class Networks:
         Raises:
             SwarmError: see :meth:`attach`.
         """
+        was_expected = self.expected.of_container(request.container_id)
         async with self.lock(request.container_id):
             for attachment in self.attachments(request.container_id):
                 if attachment.network_id == assigned.network.id:
                     return attachment
-            return await self._connect(request, task_id, assigned)
+            attachment = await self._connect(request, task_id, assigned)
+            if was_expected and not self.expected.of_container(request.container_id):
+                # The engine must not start it now, because its replacement may be running.
+                await self.detach_locked(attachment)
+                raise PreconditionError(f"task {task_id} has ended while it was being connected")
+            return attachment
 
     async def attach_expected(self, container_id: str) -> None:
         """Connect the endpoints of a starting task that its engine does not manage.
@@ -476,7 +482,7 @@ class Networks:
         calls. So all unfinished clean-ups share the deadline of the oldest one.
         """
         now = asyncio.get_running_loop().time()
-        seconds = 0 if self._dataplane.stalled_seconds else DATAPLANE_TIMEOUT
+        seconds = 0 if self.is_stalled else DATAPLANE_TIMEOUT
         deadline = now + seconds
         try:
             async with asyncio.timeout_at(min([deadline, *self._cleanup_deadlines])):
@@ -606,6 +612,11 @@ class Networks:
             log.warning("dns.update.failed", container=attachment.container_id, reason=str(error))
 
     # -- queries and locks -----------------------------------------------------------------------
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the data plane hangs, so that no endpoint can be attached or detached."""
+        return bool(self._dataplane.stalled_seconds)
 
     @property
     def error(self) -> str:

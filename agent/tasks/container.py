@@ -13,7 +13,7 @@ from swarm.model import PortConfig
 
 
 class ContainerLostError(Exception):
-    """Raised when a container is lost because its engine or host has failed.
+    """Raised when a container is lost because its engine, host or data plane has failed.
 
     The container has either been stopped or can no longer be observed. This does not count as a
     failure of the task.

@@ -14,7 +14,7 @@ from agent.runtime.session import CommandSession
 from agent.runtime.spec import ContainerSpec
 from agent.tasks import endpoints, spec
 from agent.tasks.container import Command, LogOptions, Observed
-from swarm.errors import HostError, NotFoundError
+from swarm.errors import DeadlineError, HostError, NotFoundError
 from swarm.model import Task
 
 
@@ -105,10 +105,15 @@ class ProcessContainer:
         *,
         is_signalled: bool = False,
     ) -> bool:
+        if self.observed is None:
+            return True
         if is_signalled:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.wait(), grace)
-        await self.stop(0 if is_signalled else grace, before_signal)
+        try:
+            await self.stop(0 if is_signalled else grace, before_signal)
+        except DeadlineError:
+            return False
         return True
 
     async def disconnect(self) -> None:

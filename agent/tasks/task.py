@@ -15,6 +15,7 @@ import structlog
 from agent.networks import Networks, ServiceConfig, Stage
 from agent.networks.attachment import port_config
 from agent.runtime.spec import CommandError, State
+from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.supervision import first_of
 from agent.tasks import spec
@@ -27,7 +28,7 @@ from agent.tasks.container import (
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import ListeningCheck, listening_versions, versions_by_port
 from agent.tasks.stop_signal import StopSignal
-from agent.watched import Changes, Watched
+from agent.watched import Changes, Watched, next_poll
 from swarm.compat_messages import split_warnings
 from swarm.contract import ENGINE_WARNING
 from swarm.errors import InvariantError, SwarmError, UnavailableError
@@ -51,6 +52,9 @@ A failed task keeps its last message, which shows how far it got.
 
 HEALTH_REPORT_SECONDS: Final = (2.0, 120.0)
 """First and final interval between reports of a failing health check, which managers store."""
+
+STALL_POLL: Final = 1.0
+"""Seconds between a starting task's checks of whether the data plane has stalled."""
 
 T = TypeVar("T")
 
@@ -156,7 +160,8 @@ class ServiceTask:
         """Run the task to its end, wait until the manager removes it, and delete it."""
         try:
             if not self.is_stray.value:
-                await first_of(self._live(), self.container.guard(lambda: self._should_stop))
+                engine_guard = self.container.guard(lambda: self._should_stop)
+                await first_of(self._live(), engine_guard, self._guard_start())
         except ContainerLostError as lost:
             await self._give_up(str(lost))
         self._is_live = False
@@ -178,6 +183,20 @@ class ServiceTask:
         except Exception as error:  # a bug here must not end the other tasks
             log.exception("task.crashed", task=self.task.id)
             await self._abandon(f"internal error: {type(error).__name__}")
+
+    async def _guard_start(self) -> None:
+        """Raise ContainerLostError if the data plane stalls before the task is connected.
+
+        The managers learn of a stall only after a while, and assign tasks to the node until then.
+        """
+        while overlays(self.task) and self._state < TaskState.RUNNING and not self._is_live:
+            is_stuck = self._networks.is_stalled and self._stage() is not Stage.SERVING
+            if is_stuck and self._session.phase is SessionPhase.ACTIVE:  # Only managers replace it.
+                raise ContainerLostError(
+                    "the node's data plane stalled before the task had started"
+                )
+            await next_poll(STALL_POLL)
+        await asyncio.get_running_loop().create_future()
 
     async def _retry_while_serving(self, step: Callable[[], Awaitable[T]]) -> T:
         """Run a step, and repeat it after an error for as long as the task is serving.

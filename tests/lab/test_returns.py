@@ -1,14 +1,16 @@
-"""Daemons that return announce exactly the tasks that run."""
+"""Daemons that return or stall announce exactly the tasks that run."""
 
 import json
 import random
 import signal
 import time
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from support.docker.docker_clients import docker_lab
 from support.lab import announced, stalls
+from support.lab.cluster import Cluster
 from support.lab.published import answers, no_failed_request
 from support.waiting import eventually
 
@@ -145,6 +147,32 @@ def test_a_standalone_container_that_ends_while_its_engine_hangs_loses_its_name(
     engine.docker("rm", "-f", *names)
     hosts.engines["m1"].docker("rm", "-f", "client")
     settle(hosts)
+
+
+def test_tasks_that_are_assigned_to_a_node_just_after_it_stalls_move_on(hosts):
+    lab, swarm = hosts.lab, partial(Cluster(hosts.lab).swarm, "m1")
+    create = ("service", "create", "-d", "--network=net", "--restart-delay=1s")
+    services = ("image", "command")
+
+    def states():
+        lines = swarm("service", "ps", "--format={{.Node}} {{.CurrentState}}", *services)
+        return sorted({tuple(line.split()[:2]) for line in lines.splitlines()})
+
+    before = running(hosts)
+    swarm("node", "update", "--availability=pause", "m1")
+    swarm(*create, "--replicas=0", "--name=command", "--", "sleep", "3600")
+    image = ("--no-resolve-image", "--init", "--stop-grace-period=1h", IMAGE, "sleep", "3600")
+    hosts.docker("m1", *create, "--replicas=0", "--name=image", *image)
+    with stalls.stalled_data_plane(lab.state.require("w1").pid):
+        swarm("service", "scale", "-d", "image=1", "command=1")
+        eventually(states, lambda found: {node for node, _ in found} == {"w1"})
+        swarm("node", "update", "--availability=active", "m1")
+        eventually(states, [("m1", "Running"), ("w1", "Shutdown")], seconds=120)
+    lab.await_ready("m1", len(HOSTS))
+    eventually(lambda: hosts.engines["w1"].docker("ps", "-aq", "--filter=name=image").strip(), "")
+    swarm("service", "rm", *services)
+    settle(hosts)
+    assert running(hosts) == before
 
 
 @pytest.mark.timeout(3600)

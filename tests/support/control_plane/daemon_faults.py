@@ -94,7 +94,7 @@ def _set_availability(world, node_id, availability):
 
 
 def task_exits_while_kernel_hangs(world):
-    """The exit must be reported, and SIGTERM must end the daemon."""
+    """The exit must be reported, the task replaced, and SIGTERM must end the daemon."""
     host = _busy_worker(world)
     _hang(world, host, "kernel", 600)
     world.create(world.hosts["n1"], "during", replicas=len(world.hosts), networks=[rules.NETWORK])
@@ -105,7 +105,12 @@ def task_exits_while_kernel_hangs(world):
         stored = world.view.tasks.get(task.id)
         return stored is None or stored.status.state > TaskState.RUNNING
 
+    def all_replicas_run():
+        running = (world.tasks(name, TaskState.RUNNING) for name in ("web", "during"))
+        return all(len(tasks) == len(world.hosts) for tasks in running)
+
     world.require_within(rules.EXIT, is_reported, rules.HIDDEN_EXIT, step=0.5)
+    world.require_within(rules.REPLACEMENT, all_replicas_run, rules.STUCK_START, step=0.5)
     if world.rng.random() < 0.5:
         _stop(world, host.agent)
         world.require_within(rules.STOP, lambda: not host.agent.up, rules.ENDLESS_STOP, step=0.5)

@@ -27,6 +27,8 @@ LEASE = 65
 """From a daemon's stop until its tasks run elsewhere: the lease and their grace period, plus 10."""
 EXIT = 20
 """From the exit of a task until the managers know of it, while the kernel hangs."""
+REPLACEMENT = 30
+"""From then until every replica runs, including those that were to start on that node."""
 STOP = 35
 """From SIGTERM until the daemon has exited, whatever hangs."""
 WITHDRAWAL = 1
@@ -53,6 +55,7 @@ SERVES_TWICE = "a replica serves twice"
 UNREACHABLE = "a running task is unreachable, or an ended one is still in use"
 RETURNS = "a withdrawn task returns"
 HIDDEN_EXIT = "the exit of a task is not reported"
+STUCK_START = "a replica waits for a kernel that hangs"
 ENDLESS_STOP = "a daemon does not stop"
 
 

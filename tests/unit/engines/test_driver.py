@@ -28,6 +28,7 @@ from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
+    PreconditionError,
     UnavailableError,
 )
 from swarm.model import NetworkAttachment, Task
@@ -303,6 +304,22 @@ async def test_only_a_tasks_container_gets_the_tasks_address(world: SampleNode) 
         assert (attachment.addresses, attachment.aliases) == (("10.0.1.77/24",), ("db1",))
         await dockerd.remove("10.0.1.77")
         assert not {"allocate", "release"} & {entry[0] for entry in world.log}
+
+
+async def test_a_task_that_is_given_up_while_it_joins_does_not_start(world):
+    assigned = NetworkAttachment(network=network(), addresses=("10.0.1.77/24",))
+    wanted = task_endpoints(Task(id="t1", networks=(assigned,)), CONTAINER, hostname="")
+    async with engine(world) as dockerd:
+        async with dockerd.networks.local.use(network()):  # as if the data plane held it up
+            with dockerd.networks.expected.expecting(CONTAINER, wanted):
+                address = await dockerd.request_address("10.0.1.77")
+                await dockerd.create_endpoint(address, **{TASK_OPTION: "t1"})
+                joining = asyncio.create_task(dockerd.join())
+                await until(lambda: CONTAINER in dockerd.networks._locks)
+        with pytest.raises(PreconditionError, match="task t1 has ended"):
+            await joining
+        assert not world.dataplane.endpoints
+        assert not world.gossip.entries
 
 
 async def test_networks_are_created_on_a_manager_only(world: SampleNode) -> None:

@@ -21,6 +21,7 @@ from agent.engines.plugins import Plugins
 from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
 from agent.ports.allowlist_filter import ClientFilter
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
+from agent.session.events import SessionPhase
 from agent.tasks import stop_signal
 from agent.tasks.container import Observed
 from agent.tasks.host import ImageHost
@@ -73,6 +74,7 @@ class FakeSession:
     forgotten: list[str] = field(default_factory=list)
     changes: Changes = field(default_factory=Changes)
     has_all_tasks: bool = True
+    phase: SessionPhase | None = SessionPhase.ACTIVE
     unconfirmed_services: frozenset[str] = frozenset()
 
     def task(self, task_id: str) -> Task | None:
@@ -107,6 +109,7 @@ class FakeNetworks:
     contested: bool = False
     portless_peers: str = ""
     balancing: Any = None
+    hangs: bool = False
     is_stalled: bool = False
     withdrawn: set[str] = field(default_factory=set)
     unconfirmed: frozenset[str] = frozenset()
@@ -142,7 +145,7 @@ class FakeNetworks:
         self.held.clear()
 
     async def wait_if_stalled(self) -> None:
-        if self.is_stalled:
+        if self.hangs:
             await asyncio.Future()
 
     def withdraw(self, attachments: list[Attachment]) -> None:
@@ -501,11 +504,11 @@ async def test_the_exit_code_of_a_command_is_reported(
 @pytest.mark.parametrize(
     ("end", "state"), [("exit", "COMPLETE"), ("crash", "FAILED"), ("order", "SHUTDOWN")]
 )
-async def test_a_task_ends_although_the_data_plane_is_stalled(world, end, state):
+async def test_a_task_ends_although_the_data_plane_hangs(world, end, state):
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
-        world.networks.is_stalled = True
+        world.networks.hangs = True
         if end == "order":
             world.assign(task(desired_state=TaskState.SHUTDOWN))
         else:
@@ -516,7 +519,7 @@ async def test_a_task_ends_although_the_data_plane_is_stalled(world, end, state)
 
 @pytest.mark.parametrize("state", ["REJECTED", "FAILED", "SHUTDOWN"])
 async def test_a_task_that_never_ran_is_reported_before_its_removal(world, state):
-    world.networks.is_stalled = True
+    world.networks.hangs = True
     async with world.start():
         world.assign(task(desired_state=TaskState.READY))
         await world.reached("READY")
@@ -526,6 +529,27 @@ async def test_a_task_that_never_ran_is_reported_before_its_removal(world, state
         wanted = TaskState.SHUTDOWN if state == "SHUTDOWN" else TaskState.RUNNING
         world.assign(task(desired_state=wanted))
         await world.reached(state)
+
+
+@pytest.mark.parametrize(
+    ("part", "step", "state"),
+    [("runtime", "create", "PREPARING"), ("networks", "attach_task", "READY")],
+)
+async def test_a_start_that_meets_a_stall_is_given_up_once_managers_can_replace_it(
+    world, monkeypatch, part, step, state
+):
+    monkeypatch.setattr("agent.tasks.task.STALL_POLL", 0.001)
+    setattr(getattr(world, part), step, lambda *_: asyncio.Future())
+    world.networks.hangs = world.networks.is_stalled = True
+    world.session.phase = None
+    async with world.start():
+        world.assign(task())
+        await world.reached(state)
+        await asyncio.sleep(0.02)
+        assert world.session.log[-1].state.name == state
+        world.session.phase = SessionPhase.ACTIVE
+        await world.reached("SHUTDOWN")
+        assert "data plane stalled" in world.session.log[-1].err
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "exit", "order"])
