@@ -23,8 +23,11 @@ pytest_plugins = [
     "support.harness.requirements",
 ]
 
-EMULATED_SECONDS = 3400
-"""Time limit of a test under emulation, where Python runs ten to twenty times slower."""
+EMULATED_SECONDS = 4 * 3600
+"""Time limit of all tests under emulation together, because the first one waits for the others.
+
+The emulated machine has limits of its own, for each test and for silence.
+"""
 
 SHARED_LABS = ("cluster", "joined", "guests")
 """Fixtures that tests in several files share."""

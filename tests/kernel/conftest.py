@@ -102,7 +102,7 @@ def _boot_once(session: pytest.Session) -> Results | BaseException:
     """Return the outcomes, or why there are none: another try would take as long to fail."""
     try:
         return _boot(session)
-    except (RuntimeError, OSError, pytest.skip.Exception) as error:
+    except (RuntimeError, OSError, pytest.skip.Exception, pytest.fail.Exception) as error:
         return error
 
 
@@ -186,6 +186,12 @@ def pytest_collection_finish() -> None:
         importlib.import_module("agent.networks.esp_announcements")
         gc.freeze()
         ForkingLab.forks_daemons = True
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Show a failure at once, because a guest that is killed later leaves no report."""
+    if INSIDE and report.failed:
+        sys.stdout.write(f"\n{report.longreprtext}\n")
 
 
 class Forked:
