@@ -606,6 +606,8 @@ def test_nodes_behind_one_to_one_nat(world: Overlay, network: Any) -> None:
         node.plane.set_keys(KEYS[:3])
         assert node.plane.reconcile(site.wanted(node)).failed == ()
         world.gossip()
+        # The node has adopted an association that its peer knew only under the former address.
+        assert site.a.call(packets.ping_until, "10.0.1.3", 6 * SLOW)
         site.capture()
         assert site.a.ping("10.0.1.3", timeout=SLOW) == site.b.ping("10.0.1.2", timeout=SLOW) == 1
         assert site.a.call(packets.fetch, "10.0.1.3", 100_000) == ("10.0.1.2", 100_000)
