@@ -257,6 +257,7 @@ def test_a_node_that_leaves_takes_its_networks_from_the_engine(hosts: Engines, b
     hosts.run("w1", "web", network="blue")
     hosts.cluster.swarm("w1", "leave")
     hosts.await_network("w1", "blue", exists=False)
+    hosts.cluster.swarm("m1", "node", "rm", "--force", "w1")  # other tests refer to it by name
     lab = hosts.cluster.lab
     lab.join("w1", hosts.address("m1"), lab.tokens("m1")["worker"])
     hosts.await_network("w1", "blue")
