@@ -4,8 +4,8 @@
 
 Every tunnel packet passes many rules, and so does each of its encrypted segments. A rule therefore
 begins with the match that rejects most of them. The kernel evaluates only these inline: loads of
-1, 2 or 4 aligned bytes, masks of 4 bytes, and tests for equality. Anything else costs at least
-twice as much, and ``udp dport`` is two matches: the protocol and ``th dport``.
+1, 2 or 4 aligned bytes, masks of 4 bytes, and tests for equality. Anything else costs more, and a
+set lookup several times as much. ``udp dport`` is two matches: the protocol and ``th dport``.
 
 Source: RFC 7348 (VXLAN), RFC 3948 (ESP in UDP), RFC 792 and RFC 4443 (ICMP).
 """
