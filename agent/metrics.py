@@ -130,7 +130,7 @@ class Metrics(Collector):
 
     async def _read_dataplane(self) -> Iterable[Metric]:
         running = self._member.running
-        if running is None or running.dataplane is None or running.dataplane.stalled_seconds:
+        if running is None or running.dataplane is None or running.stalled_seconds:
             return ()
         return await _dataplane(running, running.dataplane)
 

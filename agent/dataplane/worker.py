@@ -39,7 +39,7 @@ class Worker:
         self._thread: ThreadPoolExecutor
         self.reconciler: Reconciler | None = None
         self.kernel: Kernel
-        self._runner: PlanRunner  # It outlasts the reconciler, because a stall outlasts a stop.
+        self._runner: PlanRunner | None = None  # Kept, because a stall outlasts the reconciler.
         self.failures = 0
         self._pending: deque[Future[Any]] = deque()
         self.watch = StallWatch(self._position, stall_changed)
@@ -50,7 +50,7 @@ class Worker:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="dataplane")
         try:
             loop = asyncio.get_running_loop()
-            self.kernel = await loop.run_in_executor(self._thread, Kernel, settings)
+            self.kernel = await asyncio.wrap_future(self._queue(partial(Kernel, settings)))
             self.reconciler = Reconciler(settings, self.kernel)
             self._runner = self.reconciler.runner
             try:
@@ -101,7 +101,7 @@ class Worker:
             self._pending.popleft()
         if not self._pending:
             return None
-        return self._pending[0], self._runner.operations
+        return self._pending[0], self._runner.operations if self._runner else 0
 
     async def run_in(self, place: Place, step: Callable[[Nftables], T]) -> T:
         return await self.call(lambda node: node.run_in(place, step))

@@ -9,9 +9,8 @@ from swarm.reports.stalls import Part, Stall
 async def find_stalls(member: Member) -> tuple[Stall, ...]:
     """Return the stalls of the data plane, and of the manager process if there is one."""
     stalls: list[Stall] = []
-    dataplane = None if member.running is None else member.running.dataplane
-    if dataplane is not None and dataplane.stalled_seconds:
-        stalls.append(Stall(part=Part.DATAPLANE, seconds=dataplane.stalled_seconds))
+    if member.running is not None and member.running.stalled_seconds:
+        stalls.append(Stall(part=Part.DATAPLANE, seconds=member.running.stalled_seconds))
     if member.manager is not None and not member.manager.is_starting:
         stalls += await member.manager_client.stalls()
     return tuple(stalls)

@@ -60,6 +60,7 @@ from agent.tasks.devices import DeviceWatcher
 from agent.tasks.host import ImageHost
 from agent.tasks.outage import is_long_outage, report_long_outages
 from agent.tasks.runner import TaskRunner
+from agent.tasks.stranded import StrandedTasks
 from agent.watched import Changes
 from swarm.contract import IPSEC_KEYS, VXLAN_PORT
 from swarm.errors import HostError, SwarmError
@@ -201,6 +202,7 @@ class RunningMember:
         self._service: NetworkService | None = None
         self.networks: Networks | None = None
         self.dataplane: Dataplane | None = None
+        self._started_dataplane: Dataplane | None = None  # It may not accept calls yet.
         self.flows: FlowRecorder | None = None
         self._tasks: TaskRunner | None = None
         self._restore = parts.restore_watcher(
@@ -262,9 +264,15 @@ class RunningMember:
         )
         # The data plane is the first to notice a lost address, but only the member knows whether
         # another one takes its place, and which option to change if not.
-        if problem or self.dataplane is None or self.dataplane.lacks_address:
+        dataplane = self._started_dataplane
+        if problem or dataplane is None or dataplane.lacks_address:
             return problem
-        return self.dataplane.problem
+        return dataplane.problem
+
+    @property
+    def stalled_seconds(self) -> float:
+        """How long the data plane has been stalled, even during its start, or 0 if it is not."""
+        return self._started_dataplane.stalled_seconds if self._started_dataplane else 0.0
 
     @property
     def session_error(self) -> str:
@@ -299,6 +307,7 @@ class RunningMember:
             group.create_task(report_long_outages(self._plugins.engine, self.session))
             group.create_task(self._devices.run(self.session.update_description))
             group.create_task(self._report_problems())
+            group.create_task(self._watch_stranded_tasks())
             if self._info.manager:
                 group.create_task(self._notify_unseen_nodes())
             if self._node is None:  # Notices of a restore arrive on the same port as stop orders.
@@ -376,6 +385,17 @@ class RunningMember:
                 )
         finally:
             self._service = self.networks = self.dataplane = self.flows = self._tasks = None
+            self._started_dataplane = None
+
+    async def _watch_stranded_tasks(self) -> None:
+        await StrandedTasks(
+            session=self.session,
+            engine=self._plugins.engine,
+            runtime=self._runtime,
+            run_dir=self._settings.run_dir,
+            is_stuck=lambda: self._tasks is None and bool(self.failure or self.stalled_seconds),
+            changes=self._changes,
+        ).run()
 
     def _networks_failed(self, error: SwarmError) -> None:
         if self._is_joining:
@@ -424,7 +444,7 @@ class RunningMember:
             problem_changed=self._changes.notify,
             esp_socket=self._esp_socket,
         )
-        self._dns.dataplane = dataplane
+        self._started_dataplane = self._dns.dataplane = dataplane
         group.create_task(dataplane.run())
         await dataplane.ready()
         for warning in await dataplane.preflight():

@@ -10,8 +10,10 @@ container on the task's networks and reports its states::
 Start with ``task``, which implements this lifecycle.
 
 - ``runner``: keeps one ``ServiceTask`` for each assigned task.
+- ``stranded``: reports and stops tasks while the runner lacks its networks.
+- ``status``: the messages and errors of a task's status.
 - ``container``: the interface between a task and its container. ``process`` implements it for host
-  commands (:mod:`agent.runtime`), and ``image`` for Docker and Podman.
+  commands (:mod:`agent.runtime`), and ``image`` with ``engine_container`` for Docker and Podman.
 - ``host``: the resources that all image tasks share.
 - ``adoption``: takes over containers from ``swarm migrate`` or an earlier agent.
 - ``outage``: gives up tasks whose engine stops responding.

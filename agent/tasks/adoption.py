@@ -17,7 +17,8 @@ from typing import Any, Final
 from agent.runtime.spec import State
 from agent.supervision import first_of
 from agent.tasks.container import Observed, ResumeAgainError
-from agent.tasks.image import CREATE_TIMEOUT, NOT_FOUND, ImageContainer
+from agent.tasks.engine_container import NOT_FOUND
+from agent.tasks.image import CREATE_TIMEOUT, ImageContainer
 from agent.tasks.podman_wiring import PodmanWiring
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DOCKER_SOCKET, FORMER_MANAGER_LABEL, REPLACE_SUFFIX

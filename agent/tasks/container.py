@@ -92,8 +92,11 @@ class Command:
     entrypoint: Sequence[str] | None = None
 
 
-class TaskContainer(Protocol):
-    """The container of one task. Its methods raise a SwarmError if the runtime fails."""
+class ExistingContainer(Protocol):
+    """The operations on a task's container that work without the node's networks.
+
+    They raise a SwarmError if the runtime fails.
+    """
 
     @property
     def observed(self) -> Observed | None:
@@ -104,6 +107,31 @@ class TaskContainer(Protocol):
 
         If ``patient`` is true, wait for an unavailable runtime instead of failing.
         """
+
+    async def check_exit(self) -> None:
+        """Raise ContainerLostError if the observed exit was due to the engine or the host."""
+
+    async def stop(self, grace: float, before_signal: Callable[[], None] = lambda: None) -> None:
+        """Send the command its stop signal, and kill it after ``grace`` seconds.
+
+        ``before_signal`` is called at the last moment, after any wait for the engine.
+        """
+
+    async def stop_directly(
+        self,
+        grace: float,
+        before_signal: Callable[[], None] = lambda: None,
+        *,
+        is_signalled: bool = False,
+    ) -> bool:
+        """Stop the command without a container engine. Return False if it is still running.
+
+        If it ``is_signalled`` already, it is only killed after ``grace`` seconds.
+        """
+
+
+class TaskContainer(ExistingContainer, Protocol):
+    """The container of one task. Its methods raise a SwarmError if the runtime fails."""
 
     async def fetch(self) -> None:
         """Pull the container's image, if it has one. This may be slow, and can be cancelled."""
@@ -149,24 +177,6 @@ class TaskContainer(Protocol):
 
         This runs concurrently with the other methods. A running container outlasts any outage,
         unless ``should_stop`` returns true.
-        """
-
-    async def stop(self, grace: float, before_signal: Callable[[], None] = lambda: None) -> None:
-        """Send the command its stop signal, and kill it after ``grace`` seconds.
-
-        ``before_signal`` is called at the last moment, after any wait for the engine.
-        """
-
-    async def stop_directly(
-        self,
-        grace: float,
-        before_signal: Callable[[], None] = lambda: None,
-        *,
-        is_signalled: bool = False,
-    ) -> bool:
-        """Stop the command without a container engine. Return False if it is still running.
-
-        If it ``is_signalled`` already, it is only killed after ``grace`` seconds.
         """
 
     async def disconnect(self) -> None:

@@ -6,9 +6,8 @@ import asyncio
 import contextlib
 import shutil
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
-from datetime import datetime
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -17,7 +16,6 @@ from urllib.parse import quote
 from agent.engines.adapter import Adapter
 from agent.engines.detect import SOCKETS, EngineVersion
 from agent.engines.host import EngineState
-from agent.linux.init_process import NULL_SIGNAL
 from agent.runtime.logs import LogLine
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import CommandError, State
@@ -32,6 +30,7 @@ from agent.tasks.container import (
 )
 from agent.tasks.devices import check_offered
 from agent.tasks.endpoints import overlays
+from agent.tasks.engine_container import NOT_FOUND, RETRY_SECONDS, EngineContainer
 from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.fetch_progress import FetchProgress
@@ -48,23 +47,15 @@ from agent.tasks.startup import Startup
 from agent.tasks.wiring import Wiring
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import DOCKER_SOCKET, TASK_LABEL
+from swarm.contract import DOCKER_SOCKET
 from swarm.docker.client import EngineError
 from swarm.docker.task_templates import expand_payload
 from swarm.errors import SwarmError, UnavailableError
 from swarm.images import reference
-from swarm.model import PortConfig, PortProtocol, PublishMode, Task, TaskState
+from swarm.model import Task, TaskState
 from swarm.settings.compose import health_mode
 from swarm.util.disk import on_disk
 
-PAUSE_LABEL: Final = "overswarm.network"
-"""Label of the pause container that holds a task's network namespace.
-
-Compatibility with 0.1: only that release created pause containers.
-"""
-
-NOT_FOUND: Final = 404
-RETRY_SECONDS: Final = 1.0
 NOTICE_SECONDS: Final = 5.0
 """How long to wait after a failed request for an engine outage to be detected."""
 
@@ -77,9 +68,6 @@ CREATE_TIMEOUT: Final = 300.0
 A busy engine is slow to copy large images.
 """
 
-STOP_TIMEOUT: Final = 30.0
-"""Seconds that an engine may take to stop a container, in addition to the grace period."""
-
 START_POLL: Final = 0.5
 """Polling interval while a container is becoming healthy without events, in seconds."""
 MIN_HEALTH_INTERVAL: Final = 1.0
@@ -87,34 +75,21 @@ MIN_HEALTH_INTERVAL: Final = 1.0
 
 _Step: TypeAlias = Callable[[], Awaitable[None]]
 
-_STATES: Final = {
-    "created": State.CREATED,
-    "configured": State.CREATED,
-    "exited": State.EXITED,
-    "stopped": State.EXITED,
-    "dead": State.DEAD,
-}
 
-
-class ImageContainer:
+class ImageContainer(EngineContainer):
     """A :class:`~agent.tasks.container.TaskContainer` that runs an image in Docker or Podman."""
 
     def __init__(self, host: ImageHost, task: Task) -> None:
-        self.observed: Observed | None = None
+        super().__init__(host.engine, task)
         self._host = host
-        self._task = task
         self._key = workload_id(task.id)
-        self._id = ""  # the container's ID in the engine
-        self._pause_id = ""
         self._local_image = ""  # the name of a swarm image in the engine
         self._secrets = TaskFiles(host.settings.run_dir, self._key, self._read_file)
-        self._engine = host.engine
         self._guard = OutageGuard(host, task)
         self._restarts = RestartWatch(host)
         self._health_interval = 0.0  # 0 if there is no health check
         mode = health_mode(task.service_annotations.labels)
         self._startup = None if mode is None else Startup(task, mode)
-        self._finished_at = ""
 
     @cached_property
     def _spec(self) -> specs_pb2.ContainerSpec:
@@ -156,35 +131,15 @@ class ImageContainer:
             read=read_included,
         )
 
-    async def observe(self, *, patient: bool = False) -> Observed | None:
-        while patient:
-            await self._engine.up()
-            try:
-                return await self.observe()
-            except UnavailableError:  # the outage will be detected shortly
-                await asyncio.sleep(RETRY_SECONDS)
-        if not self._id and not self._pause_id:
-            await self._find()
-        if not self._id:
-            self.observed = self._leftover if self._pause_id else None
-            return self.observed
-        try:
-            description = await self._call("GET", "json")
-        except EngineError as error:
-            if error.code != NOT_FOUND:
-                raise
-            self.observed = self._leftover  # the container was removed outside the agent
-            return self.observed
+    async def _interpret(self, description: Mapping[str, Any]) -> Observed:
         self._restarts.note(description["State"])
         health = Health(description)
-        self._finished_at = description["State"].get("FinishedAt", "")
         self._health_interval = max(health.interval, MIN_HEALTH_INTERVAL) if health.command else 0
-        observed = _observed(description, health)
+        observed = await super()._interpret(description)
         if self._startup is not None:
             observed = self._startup.judge(observed, health)
         elif observed.state is State.RUNNING and not observed.healthy and not observed.unhealthy:
             observed = replace(observed, healthy=await self._has_passed_start_check(description))
-        self.observed = observed
         return observed
 
     @cached_property
@@ -199,28 +154,6 @@ class ImageContainer:
         if self._start_checks is None or engine.version.has_start_interval:
             return False
         return await self._start_checks.have_passed(engine.api, description)
-
-    @property
-    def _leftover(self) -> Observed:
-        """The state to report for a container that was never created or has been removed."""
-        started = self.observed is not None and self.observed.state is not State.CREATED
-        return Observed(
-            state=State.DEAD if started else State.CREATED,
-            container_id=self._id,
-            message="the container was removed" if started else "",
-        )
-
-    async def _find(self) -> None:
-        """Look for containers that an earlier agent created."""
-        engine = await self._engine.require()
-        self._recognize(await engine.containers(f"{TASK_LABEL}={self._task.id}"))
-
-    def _recognize(self, containers: Sequence[Mapping[str, Any]]) -> None:
-        for container in containers:
-            if PAUSE_LABEL in container["Labels"]:
-                self._pause_id = container["Id"]
-            else:
-                self._id = container["Id"]
 
     async def fetch(self) -> None:
         await self._despite_outages(self._fetch, self._fetch)
@@ -394,11 +327,7 @@ class ImageContainer:
                     await self._next_change(engine, events, until_healthy=until_healthy)
                 except SwarmError:  # the next inspection reveals the cause
                     await asyncio.sleep(RETRY_SECONDS)
-        if self._finished_at and observed is not None and observed.exit_code is not None:
-            finished_at = datetime.fromisoformat(self._finished_at)
-            engine = await self._engine.up()
-            if finished_at.year > 1 and await engine.has_interrupted(finished_at.timestamp()):
-                raise ContainerLostError("the container was stopped with its engine or its host")
+        await self.check_exit()
 
     async def _next_change(
         self, engine: Adapter, events: asyncio.Queue[Any], *, until_healthy: bool
@@ -436,48 +365,10 @@ class ImageContainer:
         return version.podman or (self._start_checks is not None and not version.has_start_interval)
 
     async def stop(self, grace: float, before_signal: Callable[[], None] = lambda: None) -> None:
-        if not self._id:
-            return
-        if self._restarts.may_return:
+        if self._id and self._restarts.may_return:
             # The last observation may date from the middle of a restart.
             await self.observe(patient=True)
-        seconds = max(round(grace), 0)
-        while self.observed is None or not self.observed.state.over:
-            await self._engine.up()
-            before_signal()
-            try:
-                query = {"t": str(seconds)}
-                await self._call("POST", "stop", query=query, timeout=seconds + STOP_TIMEOUT)
-                observed = await self.observe()
-                if observed is None or observed.state is State.CREATED:
-                    return
-            except UnavailableError:
-                await asyncio.sleep(RETRY_SECONDS)  # the engine restarts; its containers may go on
-            except EngineError as error:
-                if error.code != NOT_FOUND:
-                    raise
-                return
-
-    async def stop_directly(
-        self,
-        grace: float,
-        before_signal: Callable[[], None] = lambda: None,
-        *,
-        is_signalled: bool = False,
-    ) -> bool:
-        if self.observed is not None and self.observed.state.over:
-            return True
-        container_id = self._id
-        if not container_id and self._task.status.container is not None:
-            container_id = self._task.status.container.container_id
-        process = await asyncio.to_thread(self._engine.parts.processes.find, container_id)
-        if process is None:
-            return True
-        configured = specs.container_of(self._task.spec).stop_signal
-        stop_signal = (self.observed and self.observed.stop_signal) or configured
-        with contextlib.closing(process):
-            before_signal()
-            return await process.stop(NULL_SIGNAL if is_signalled else stop_signal, grace)
+        await super().stop(grace, before_signal)
 
     async def disconnect(self) -> None:
         self._restarts.end()
@@ -584,42 +475,3 @@ class ImageContainer:
         name_files = self._host.settings.state_dir / "tasks" / self._key
         await on_disk(shutil.rmtree, name_files, ignore_errors=True)
         await self._wiring.remove()
-
-    async def _call(self, method: str, action: str, **options: Any) -> Any:
-        return await self._engine.call(method, f"/containers/{self._id}/{action}", **options)
-
-
-def _observed(description: Mapping[str, Any], health: Health) -> Observed:
-    """Convert the engine's description of a container into a state snapshot."""
-    state = description["State"]
-    code = state["ExitCode"]
-    message = state.get("Error") or ""
-    if state.get("OOMKilled"):
-        message = f"task: non-zero exit ({code}): out of memory"
-    container_state = _STATES.get(state["Status"], State.RUNNING)
-    # A container that failed to start has an exit code, although it is still "created".
-    has_exit_code = container_state.over or bool(code)
-    return Observed(
-        state=container_state,
-        container_id=description["Id"],
-        pid=state["Pid"],
-        exit_code=code if has_exit_code else None,
-        message=message,
-        healthy=health.is_healthy,
-        unhealthy=health.has_failed,
-        stop_signal=str(description["Config"].get("StopSignal") or ""),
-        ports=tuple(_ports(description["NetworkSettings"].get("Ports") or {})),
-    )
-
-
-def _ports(bindings: Mapping[str, Any]) -> Iterator[PortConfig]:
-    """Yield the ports that the engine publishes, merging their IPv4 and IPv6 bindings."""
-    for target, hosts in bindings.items():
-        number, _, protocol = target.partition("/")
-        for published in {binding["HostPort"] for binding in hosts or ()}:
-            yield PortConfig(
-                protocol=PortProtocol[protocol.upper()],
-                target_port=int(number),
-                published_port=int(published),
-                publish_mode=PublishMode.HOST,
-            )

@@ -29,13 +29,11 @@ def found_tasks(runtime: Runtime) -> list[Task]:
     return tasks
 
 
-class ProcessContainer:
-    """A :class:`~agent.tasks.container.TaskContainer` that runs a command of this host."""
+class RuntimeContainer:
+    """An :class:`~agent.tasks.container.ExistingContainer` of the daemon's own runtime."""
 
-    def __init__(self, runtime: Runtime, networks: Networks, task: Task) -> None:
+    def __init__(self, runtime: Runtime, task: Task) -> None:
         self._runtime = runtime
-        self._networks = networks
-        self._task = task
         self._id = spec.workload_id(task.id)
 
     @property
@@ -54,6 +52,43 @@ class ProcessContainer:
 
     async def observe(self, *, patient: bool = False) -> Observed | None:  # noqa: ARG002
         return self.observed
+
+    async def check_exit(self) -> None:
+        """Do nothing, because no engine can have stopped a host command."""
+
+    async def wait(self) -> None:
+        await self._runtime.wait(self._id)
+
+    async def stop(self, grace: float, before_signal: Callable[[], None] = lambda: None) -> None:
+        before_signal()
+        await self._runtime.stop(self._id, grace=grace)
+
+    async def stop_directly(
+        self,
+        grace: float,
+        before_signal: Callable[[], None] = lambda: None,
+        *,
+        is_signalled: bool = False,
+    ) -> bool:
+        if self.observed is None:
+            return True
+        if is_signalled:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self.wait(), grace)
+        try:
+            await self.stop(0 if is_signalled else grace, before_signal)
+        except DeadlineError:
+            return False
+        return True
+
+
+class ProcessContainer(RuntimeContainer):
+    """A :class:`~agent.tasks.container.TaskContainer` that runs a command of this host."""
+
+    def __init__(self, runtime: Runtime, networks: Networks, task: Task) -> None:
+        super().__init__(runtime, task)
+        self._networks = networks
+        self._task = task
 
     async def fetch(self) -> None:
         """Do nothing, because a host command has no image to pull."""
@@ -90,31 +125,6 @@ class ProcessContainer:
     async def guard(self, should_stop: Callable[[], bool]) -> None:  # noqa: ARG002
         """Wait forever, because the runtime is part of this process and has no outages."""
         await asyncio.get_running_loop().create_future()
-
-    async def wait(self) -> None:
-        await self._runtime.wait(self._id)
-
-    async def stop(self, grace: float, before_signal: Callable[[], None] = lambda: None) -> None:
-        before_signal()
-        await self._runtime.stop(self._id, grace=grace)
-
-    async def stop_directly(
-        self,
-        grace: float,
-        before_signal: Callable[[], None] = lambda: None,
-        *,
-        is_signalled: bool = False,
-    ) -> bool:
-        if self.observed is None:
-            return True
-        if is_signalled:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.wait(), grace)
-        try:
-            await self.stop(0 if is_signalled else grace, before_signal)
-        except DeadlineError:
-            return False
-        return True
 
     async def disconnect(self) -> None:
         """Do nothing, because no helper process holds the network namespace."""

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 import structlog
 
-from agent.keeper.order_files import record_stop_signal, stop_signals
 from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
@@ -227,8 +225,6 @@ class TaskRunner:
         return AdoptedContainer(self._host, task)
 
     def _service_task(self, task: Task, *, has_image: bool) -> ServiceTask:
-        run_dir = self._host.settings.run_dir
-        sent_at = stop_signals(run_dir).get(task.id)
         return ServiceTask(
             task,
             session=self._session,
@@ -237,5 +233,5 @@ class TaskRunner:
             timing=self._timing,
             listening=self._listening,
             others=self._tasks.values,
-            stop_signal=StopSignal(sent_at, partial(record_stop_signal, run_dir, task.id)),
+            stop_signal=StopSignal.of_task(self._host.settings.run_dir, task.id),
         )

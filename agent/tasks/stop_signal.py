@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Final
 
-from agent.tasks.container import TaskContainer
+from agent.keeper.order_files import record_stop_signal, stop_signals
+from agent.tasks.container import ExistingContainer
 
 POLL: Final = 0.5
 """Seconds between checks of a container that an earlier process has begun to stop."""
@@ -31,12 +34,18 @@ class StopSignal:
         self._record = record
         self._is_recorded = False
 
+    @classmethod
+    def of_task(cls, run_dir: Path, task_id: str) -> StopSignal:
+        """Return a signal that daemons and keepers share through the run directory."""
+        sent_at = stop_signals(run_dir).get(task_id)
+        return cls(sent_at, partial(record_stop_signal, run_dir, task_id))
+
     @property
     def was_sent(self) -> bool:
         """Whether an earlier process has sent the signal, so that the exit code is no failure."""
         return self._sent_at is not None
 
-    async def stop(self, container: TaskContainer, grace: float) -> None:
+    async def stop(self, container: ExistingContainer, grace: float) -> None:
         """Stop a container, or wait for the end of the stop that has begun."""
         if self._sent_at is None:
             await container.stop(grace, self._record_once)
@@ -48,7 +57,7 @@ class StopSignal:
             await asyncio.sleep(min(left, POLL))
         await container.stop(0)
 
-    async def stop_directly(self, container: TaskContainer, grace: float) -> bool:
+    async def stop_directly(self, container: ExistingContainer, grace: float) -> bool:
         """Like :meth:`stop`, but without the engine. Return False if the command still runs."""
         if self._sent_at is None:
             return await container.stop_directly(grace, self._record_once)

@@ -27,28 +27,15 @@ from agent.tasks.container import (
 )
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import ListeningCheck, listening_versions, versions_by_port
+from agent.tasks.status import MESSAGES, container_status, explain_absence, outcome_of
 from agent.tasks.stop_signal import StopSignal
 from agent.watched import Changes, Watched, next_poll
 from swarm.compat_messages import split_warnings
 from swarm.contract import ENGINE_WARNING
 from swarm.errors import InvariantError, SwarmError, UnavailableError
-from swarm.model import ContainerStatus, PortStatus, PublishMode, Task, TaskState, TaskStatus
+from swarm.model import PortStatus, PublishMode, Task, TaskState, TaskStatus
 from swarm.settings.stop_grace import STOP_GRACE, stop_grace_of
 from swarm.util.backoff import Backoff
-
-_MESSAGES: Final = {
-    TaskState.ACCEPTED: "accepted",
-    TaskState.PREPARING: "preparing",
-    TaskState.READY: "prepared",
-    TaskState.STARTING: "starting",
-    TaskState.RUNNING: "started",
-    TaskState.COMPLETE: "finished",
-    TaskState.SHUTDOWN: "shutdown",
-}
-"""SwarmKit's status message for each task state.
-
-A failed task keeps its last message, which shows how far it got.
-"""
 
 HEALTH_REPORT_SECONDS: Final = (2.0, 120.0)
 """First and final interval between reports of a failing health check, which managers store."""
@@ -325,7 +312,7 @@ class ServiceTask:
         """Start the container or adopt an existing one. Return False if the task will not run."""
         observed = await self._retry_while_serving(self._find_container)
         if observed is not None and observed.state is not State.CREATED:
-            self._message = _MESSAGES[TaskState.RUNNING]
+            self._message = MESSAGES[TaskState.RUNNING]
             if observed.state is State.RUNNING:
                 if not self._should_stop and not observed.unhealthy:
                     self._networks.confirm(self._id)
@@ -336,7 +323,7 @@ class ServiceTask:
             return True
         state = self.task.status.state
         if TaskState.STARTING <= state < TaskState.COMPLETE:
-            reason = _explain_absence(self.task.status, observed)
+            reason = explain_absence(self.task.status, observed)
             await self._end_unstarted(TaskState.FAILED, reason)
             return False
         if observed is not None:
@@ -364,7 +351,7 @@ class ServiceTask:
         except CommandError as error:
             await self._end(TaskState.FAILED, str(error))
             return False
-        self._message = _MESSAGES[TaskState.RUNNING]  # Kept even if the task ends at once.
+        self._message = MESSAGES[TaskState.RUNNING]  # Kept even if the task ends at once.
         return True
 
     async def _find_container(self) -> Observed | None:
@@ -442,7 +429,7 @@ class ServiceTask:
             if output and output != reported and self._state is TaskState.STARTING:
                 reported = output
                 self._report(TaskState.STARTING, output)
-                self._message = _MESSAGES[TaskState.RUNNING]  # See _start().
+                self._message = MESSAGES[TaskState.RUNNING]  # See _start().
 
     async def _announce(self, ended: asyncio.Future[None]) -> None:
         """Announce a healthy task's names, make it a backend once it listens, and report it.
@@ -680,30 +667,18 @@ class ServiceTask:
                 self._report(TaskState.RUNNING)
         elif self._stop_signal.was_sent:
             self._report(TaskState.SHUTDOWN)
-        elif observed.exit_code == 0:
-            self._report(TaskState.COMPLETE)
         else:
-            code = 125 if observed.exit_code is None else observed.exit_code
-            reason = observed.message or f"task: non-zero exit ({code})"
-            self._report(TaskState.FAILED, reason)
+            self._report(*outcome_of(observed))
 
     def _report(self, state: TaskState, err: str = "", *, has_container: bool = True) -> None:
         observed = self.container.observed if has_container else None
-        container = None
-        if state >= TaskState.STARTING:
-            container = ContainerStatus()
-            if observed is not None:
-                container = ContainerStatus(
-                    container_id=observed.container_id,
-                    pid=observed.pid,
-                    exit_code=observed.exit_code or 0,
-                )
+        container = container_status(observed) if state >= TaskState.STARTING else None
         ports = () if observed is None else observed.ports
         attachments = self._networks.attachments(self._id) if state < TaskState.COMPLETE else []
         for attachment in attachments:
             ports += tuple(port_config(text, PublishMode.HOST) for text in attachment.published)
         self._state = state
-        self._message = _MESSAGES.get(state, self._message)
+        self._message = MESSAGES.get(state, self._message)
         # Managers read from a failed task's exact message whether it has run.
         warnings = () if state is TaskState.FAILED else self._warnings
         status = TaskStatus(
@@ -715,15 +690,3 @@ class ServiceTask:
             port_status=PortStatus(ports=tuple(dict.fromkeys(ports))) if ports else None,
         )
         self._session.report(self.task.id, status)
-
-
-def _explain_absence(status: TaskStatus, observed: Observed | None) -> str:
-    """Return why a task that an earlier agent started has no container that has run."""
-    if observed is not None and observed.message:
-        return f"starting container failed: {observed.message}"
-    booted_at = time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-    if (status.timestamp or 0) < booted_at:
-        return "its command is gone: the host was restarted"
-    if observed is not None:
-        return "its container had not finished starting when the daemon was restarted"
-    return "its container disappeared while the daemon was not running"

@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 from support.docker.docker_clients import docker_lab
-from support.lab.stalls import stalled_data_plane
+from support.lab import announced
+from support.lab.stalls import stalled_data_plane, stalled_start
 from support.waiting import eventually
 
 from agent.linux.init_process import InitProcess
+from swarmctl.lab import processes
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.release]
 
@@ -42,3 +44,53 @@ def test_a_docker_task_that_exits_is_replaced_and_the_daemon_stops():
         while_stopping = lab.state.log("w1").read_text().partition("daemon.stopping")[2]
         assert "daemon.stop.overdue" in while_stopping
         assert "node.recovered" not in while_stopping
+
+
+@pytest.mark.timeout(600)
+def test_a_daemon_that_stalls_while_it_starts_reports_exits_and_can_be_drained():
+    with docker_lab("stuck", "m1", "w1") as hosts:
+        lab = hosts.lab
+
+        def set_availability(node, availability):
+            hosts.docker("m1", "node", "update", "--availability", availability, node)
+
+        def create(name, *options):
+            hosts.docker(
+                *("m1", "service", "create", f"--name={name}", "--network=net", *options),
+                *("--no-resolve-image", "--restart-delay=1s", "--stop-grace-period=1s"),
+                *("busybox", "httpd", "-f", "-h", "/etc"),
+            )
+
+        def containers(host, name):
+            return hosts.docker(host, "ps", "-q", f"--filter=name={name}").split()
+
+        def status():
+            template = "--format={{.Status.State}} {{.Status.Message}}"
+            return hosts.docker("m1", "node", "inspect", template, "w1")
+
+        hosts.form("m1", "w1")
+        hosts.docker("m1", "network", "create", "-d", "overlay", "net")
+        set_availability("m1", "pause")
+        create("crashes")
+        create("serves")
+        set_availability("m1", "active")
+        serving = containers("w1", "serves")
+        stopped = lab.kill("w1", number=signal.SIGTERM)
+        eventually(lambda: any(map(processes.start_time, stopped)), False)
+        with stalled_start(lab, "w1"):
+            eventually(status, lambda text: "data plane is stalled" in text, seconds=120)
+            assert status().startswith("disconnected")
+            hosts.docker("w1", "kill", *containers("w1", "crashes"))
+            eventually(lambda: containers("m1", "crashes"), bool)
+            assert "exit (137)" in hosts.docker("m1", "service", "ps", "--no-trunc", "crashes")
+            assert containers("w1", "serves") == serving
+            set_availability("w1", "drain")
+            eventually(lambda: containers("m1", "serves"), bool)
+            assert not containers("w1", "serves")
+        set_availability("w1", "active")
+        create("later", "--constraint=node.hostname==w1")
+
+        def names():
+            return sorted(row.name.partition(".")[0] for row in announced.table(lab, "w1"))
+
+        eventually(names, ["crashes", "later", "serves"])

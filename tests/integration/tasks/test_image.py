@@ -211,7 +211,8 @@ async def engine(tmp_path: Path) -> AsyncIterator[FakeEngine]:
 async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ImageHost]:
     for name in ("engines.host.RETRY", "engines.host.CHECK_INTERVAL", "tasks.outage.POLL"):
         monkeypatch.setattr(f"agent.{name}", 0.01)
-    monkeypatch.setattr("agent.tasks.image.RETRY_SECONDS", 0.01)
+    for module in ("image", "engine_container"):
+        monkeypatch.setattr(f"agent.tasks.{module}.RETRY_SECONDS", 0.01)
     engine = HostEngine(tmp_path / "docker.sock")
     following = asyncio.create_task(engine.run())
     async with SampleNode(tmp_path).start() as networks:

@@ -44,6 +44,18 @@ def test_an_exit_at_the_very_start_of_a_stall_is_reported_in_time():
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "course",
+    [
+        daemon_faults.task_exits_while_networks_cannot_start,
+        daemon_faults.node_is_drained_while_networks_cannot_start,
+    ],
+)
+def test_a_daemon_whose_networks_cannot_start_lets_its_tasks_move(course):
+    seeds.run(partial(scenario.simulate, course=course), range(4))
+
+
+@pytest.mark.long
 def test_a_leader_lasts_on_slow_disks():
     seeds.run(partial(scenario.simulate, course=disks.slow_disks), range(16, 22))
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from support.control_plane import rules
-from swarm.model import NodeAvailability, TaskState
+from swarm.model import NodeAvailability, NodeState, TaskState
 
 
 def troubled_daemons(world):
@@ -97,6 +97,58 @@ def task_exits_while_kernel_hangs(world):
     """The exit must be reported, the task replaced, and SIGTERM must end the daemon."""
     host = _busy_worker(world)
     _hang(world, host, "kernel", 600)
+    _require_replacements(world, host, rules.EXIT)
+    if world.rng.random() < 0.5:
+        _stop(world, host.agent)
+        world.require_within(rules.STOP, lambda: not host.agent.up, rules.ENDLESS_STOP, step=0.5)
+    _end_faults(world, [host])
+
+
+def task_exits_while_networks_cannot_start(world):
+    host = _busy_worker(world)
+    _restart_on_broken_kernel(world, host)
+    _require_replacements(world, host, rules.EXIT_AT_START)
+    assert world.view.nodes.require(host.name).status.state is NodeState.DISCONNECTED
+    _repair_kernel(world, host)
+
+
+def node_is_drained_while_networks_cannot_start(world):
+    host = _busy_worker(world)
+    _restart_on_broken_kernel(world, host)
+    serving = host.agent.serving()
+    world.run(world.rng.uniform(0, 60))
+    assert host.agent.serving() == serving, rules.HEALTHY_STOPPED
+    _set_availability(world, host.name, NodeAvailability.DRAIN)
+
+    def have_moved():
+        slotted = [task for agent in world.agents for task in agent.serving() if task.slot]
+        return not host.agent.serving() and len(slotted) == len(world.hosts)
+
+    world.require_within(rules.REPLACEMENT, have_moved, rules.ENDLESS_WAIT, step=0.5)
+    _set_availability(world, host.name, NodeAvailability.ACTIVE)
+    _repair_kernel(world, host)
+
+
+def _restart_on_broken_kernel(world, host):
+    """Start a new daemon. The kernel hangs in one of its first calls, or refuses them all."""
+    _kill(world, host.agent)
+    world.run(1)
+    if world.rng.random() < 0.5:
+        world.after(
+            world.rng.choice((0, 0.02)) * world.rng.random(), _hang, world, host, "kernel", 600
+        )
+    else:
+        host.kernel.calls.failure_rate = 1
+    host.agent.start()
+
+
+def _repair_kernel(world, host):
+    _end_faults(world, [host])
+    world.require_within(rules.RETRY, world.rules.all_ready, rules.ENDLESS_WAIT, step=0.5)
+
+
+def _require_replacements(world, host, seconds):
+    """Create tasks and let one exit on a host. It has ``seconds`` to report that exit."""
     world.create(world.hosts["n1"], "during", replicas=len(world.hosts), networks=[rules.NETWORK])
     world.run(world.rng.uniform(0, 20))
     task = _exit_task(world, host)
@@ -109,16 +161,14 @@ def task_exits_while_kernel_hangs(world):
         running = (world.tasks(name, TaskState.RUNNING) for name in ("web", "during"))
         return all(len(tasks) == len(world.hosts) for tasks in running)
 
-    world.require_within(rules.EXIT, is_reported, rules.HIDDEN_EXIT, step=0.5)
+    world.require_within(seconds, is_reported, rules.HIDDEN_EXIT, step=0.5)
     world.require_within(rules.REPLACEMENT, all_replicas_run, rules.STUCK_START, step=0.5)
-    if world.rng.random() < 0.5:
-        _stop(world, host.agent)
-        world.require_within(rules.STOP, lambda: not host.agent.up, rules.ENDLESS_STOP, step=0.5)
-    _end_faults(world, [host])
 
 
 COURSES = {
-    troubled_daemons: 28,
+    troubled_daemons: 25,
+    task_exits_while_networks_cannot_start: 2,
+    node_is_drained_while_networks_cannot_start: 1,
     task_ends_while_daemon_is_away: 3,
     task_ends_while_another_daemon_is_away: 0,  # troubled_daemons includes it, with a wider bound
     task_is_replaced_while_daemon_is_away: 3,

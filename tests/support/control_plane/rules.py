@@ -27,8 +27,12 @@ LEASE = 65
 """From a daemon's stop until its tasks run elsewhere: the lease and their grace period, plus 10."""
 EXIT = 20
 """From the exit of a task until the managers know of it, while the kernel hangs."""
+EXIT_AT_START = 25
+"""The same, if the daemon has just started and its networks cannot."""
 REPLACEMENT = 30
 """From then until every replica runs, including those that were to start on that node."""
+RETRY = 35
+"""From the repair of a kernel until a daemon whose networks kept failing has started them."""
 STOP = 35
 """From SIGTERM until the daemon has exited, whatever hangs."""
 WITHDRAWAL = 1

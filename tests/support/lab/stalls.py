@@ -6,11 +6,12 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
 from swarm.errors import HostError
+from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import send_signal, wait_until
 
 HANG_SECONDS = 3600
@@ -54,6 +55,17 @@ def stalled_data_plane(daemon: int) -> AbstractContextManager[None]:
     names = Path(f"/proc/{daemon}/task").glob("*/comm")
     threads = [int(name.parent.name) for name in names if "swarm-dataplane" in name.read_text()]
     return _delayed_calls([min(threads)], "sendto,sendmsg,setns", HANG_SECONDS)
+
+
+@contextmanager
+def stalled_start(lab: Lab, host: str) -> Iterator[None]:
+    """Start a host's daemon, and make its data plane hang while it loads its BPF programs."""
+    lab._start_daemon(lab.state, host)
+    daemon = [lab.state.require(host).pid]
+    with ExitStack() as stack:
+        with suspended(daemon):
+            stack.enter_context(_delayed_calls(daemon, "bpf", HANG_SECONDS, "--follow-forks"))
+        yield
 
 
 @contextmanager

@@ -50,7 +50,6 @@ def member_with(gossip: Gossip | None) -> Any:
 
     dataplane = SimpleNamespace(
         conntrack_usage=conntrack_usage,
-        stalled_seconds=0,
         table_repairs=Counter(balancer=3, policy=2),
         peers=peers,
         liveness=SimpleNamespace(probes=12, failures=1),
@@ -61,6 +60,7 @@ def member_with(gossip: Gossip | None) -> Any:
             phase=SessionPhase.ACTIVE, managers=("a", "b"), tasks=lambda: ("t",)
         ),
         sessions=4,
+        stalled_seconds=0,
         flows=SimpleNamespace(
             recordings=lambda: [RecordingFacts(network_id="n1", network="blue", lost=2)],
             totals=Counter({("n1", "refused"): 5, ("", "refused"): 1}),
@@ -179,7 +179,7 @@ async def test_a_stalled_data_plane_does_not_hide_the_other_metrics(monkeypatch,
     member = member_with(object())
     member.running.gossip = None
     member.running.dataplane.conntrack_usage = asyncio.Event().wait
-    member.running.dataplane.stalled_seconds = seconds
+    member.running.stalled_seconds = seconds
     metrics = Metrics(member, "127.0.0.1", 0)
     async with asyncio.TaskGroup() as group:
         served = await serving(metrics, group)

@@ -22,14 +22,14 @@ from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
 from agent.ports.allowlist_filter import ClientFilter
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
 from agent.session.events import SessionPhase
-from agent.tasks import stop_signal
+from agent.tasks import stop_signal, stranded
 from agent.tasks.container import Observed
 from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
 from agent.tasks.runner import TaskRunner
 from agent.tasks.spec import spec_digest, workload_id
 from agent.tasks.task import TaskTiming
-from agent.watched import Changes
+from agent.watched import Changes, Watched
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.errors import ConflictError, HostError, NotFoundError
 from swarm.model import (
@@ -552,6 +552,84 @@ async def test_a_start_that_meets_a_stall_is_given_up_once_managers_can_replace_
         assert "data plane stalled" in world.session.log[-1].err
 
 
+@pytest.fixture
+async def is_stuck(world, monkeypatch, tmp_path):
+    """Watch stranded tasks, and yield a switch for whether the networks are stuck."""
+    monkeypatch.setattr(stranded, "PATIENCE", 0.001)
+    monkeypatch.setattr(stranded, "INTERVAL", 0.001)
+    world.host.settings = replace(world.host.settings, run_dir=tmp_path)
+    switch = Watched(value=False)
+    tasks = stranded.StrandedTasks(
+        session=world.session,
+        engine=world.host.engine,
+        runtime=world.runtime,
+        run_dir=tmp_path,
+        is_stuck=lambda: switch.value,
+        changes=switch,
+    )
+    running = asyncio.create_task(tasks.run())
+    yield switch
+    running.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await running
+
+
+@pytest.mark.parametrize(
+    ("end", "state", "message", "error"),
+    [
+        (lambda world: world.runtime.end(ID, 0), "COMPLETE", "finished", ""),
+        (lambda world: world.runtime.end(ID, 3), "FAILED", "started", "non-zero exit (3)"),
+        (lambda world: world.runtime.workloads.clear(), "FAILED", "started", "disappeared"),
+        (
+            lambda world: world.assign(task(desired_state=TaskState.SHUTDOWN)),
+            "SHUTDOWN",
+            "shutdown",
+            "",
+        ),
+    ],
+    ids=["success", "failure", "removal", "order"],
+)
+async def test_the_end_of_a_stranded_task_is_reported(world, is_stuck, end, state, message, error):
+    async with world.start():
+        world.assign(task())
+        await world.reached("RUNNING")
+    world.assign(task(status=world.session.log[-1]))
+    is_stuck.set(True)
+    await asyncio.sleep(0.02)
+    assert world.session.states == RAN
+    end(world)
+    await world.reached(state)
+    assert world.session.log[-1].message == message
+    assert error in world.session.log[-1].err
+    assert world.events.count("stop") == (state == "SHUTDOWN")
+
+
+async def test_a_stranded_task_that_was_given_up_never_starts(world, is_stuck):
+    world.session.phase = None
+    world.assign(task())
+    is_stuck.set(True)
+    await asyncio.sleep(0.02)
+    assert not world.session.log, "nothing could replace it"
+    world.session.phase = SessionPhase.ACTIVE
+    await world.reached("SHUTDOWN")
+    assert world.session.log.pop().err == "the node's networks could not start"
+    is_stuck.set(False)
+    async with world.start():  # The managers have not answered yet.
+        await world.reached("SHUTDOWN")
+    assert not world.events
+
+
+async def test_a_brief_failure_of_the_networks_costs_no_task(world, is_stuck, monkeypatch):
+    monkeypatch.setattr(stranded, "PATIENCE", 3600)
+    world.assign(task())
+    is_stuck.set(True)
+    await asyncio.sleep(0.02)
+    is_stuck.set(False)
+    async with world.start():
+        await world.reached("RUNNING")
+    assert world.session.states == RAN
+
+
 @pytest.mark.parametrize("meanwhile", ["nothing", "exit", "order"])
 async def test_a_restarted_agent_confirms_only_a_task_that_runs_and_is_wanted(world, meanwhile):
     async with world.start():
@@ -760,7 +838,7 @@ async def test_a_task_that_the_keeper_has_signalled_is_shut_down(world, monkeypa
         await world.reached("RUNNING")
     if exit_code is not None:
         world.runtime.end(ID, exit_code)
-    monkeypatch.setattr("agent.tasks.runner.stop_signals", lambda _: {"t1": time.monotonic() - 60})
+    monkeypatch.setattr("agent.tasks.stop_signal.stop_signals", lambda _: {"t1": time.monotonic() - 60})
     async with world.start():
         await world.reached("SHUTDOWN")
     assert world.runtime.graces == ([0] if exit_code is None else [])
