@@ -6,7 +6,8 @@ import time
 from typing import Final
 
 from agent.tasks.container import Observed
-from swarm.model import ContainerStatus, TaskState, TaskStatus
+from swarm.model import ContainerStatus, Task, TaskState, TaskStatus
+from swarm.specs import restart_policy_of
 
 MESSAGES: Final = {
     TaskState.ACCEPTED: "accepted",
@@ -37,6 +38,12 @@ def outcome_of(observed: Observed) -> tuple[TaskState, str]:
         return TaskState.COMPLETE, ""
     code = 125 if observed.exit_code is None else observed.exit_code
     return TaskState.FAILED, observed.message or f"task: non-zero exit ({code})"
+
+
+def may_give_up(task: Task) -> bool:
+    """Return whether ending an unstarted task loses nothing: it is unwanted, or gets replaced."""
+    is_due = task.desired_state is TaskState.RUNNING
+    return not is_due or restart_policy_of(task.spec).after_failure
 
 
 def explain_absence(status: TaskStatus, observed: Observed | None) -> str:

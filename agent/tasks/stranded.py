@@ -23,8 +23,9 @@ from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.supervision import first_of
 from agent.tasks.container import ContainerLostError, ExistingContainer
+from agent.tasks.endpoints import overlays
 from agent.tasks.process import RuntimeContainer
-from agent.tasks.status import MESSAGES, container_status, explain_absence, outcome_of
+from agent.tasks.status import MESSAGES, container_status, explain_absence, may_give_up, outcome_of
 from agent.tasks.stop_signal import StopSignal
 from agent.watched import Changes, next_poll
 from swarm.compat_messages import split_warnings
@@ -113,7 +114,8 @@ class StrandedTasks:
         if observed is None or observed.state is State.CREATED:
             if task.status.state >= TaskState.STARTING:
                 return TaskState.FAILED, explain_absence(task.status, observed)
-            if self.session.phase is not SessionPhase.ACTIVE:  # Only managers can replace it.
+            has_managers = self.session.phase is SessionPhase.ACTIVE  # Only they can replace it.
+            if not has_managers or not may_give_up(task):
                 return None
             # The runner may appear before the managers have answered, and must not start the task.
             record_stop_signal(self.run_dir, task.id, time.monotonic())
@@ -122,10 +124,21 @@ class StrandedTasks:
         if observed.state.over and not stop_signal.was_sent:
             await container.check_exit()
             return outcome_of(observed)
-        if task.desired_state > TaskState.RUNNING or stop_signal.was_sent:
+        if self._should_stop(task) or stop_signal.was_sent:
             await stop_signal.stop(container, stop_grace_of(task))
             return TaskState.SHUTDOWN, ""
         return None
+
+    def _should_stop(self, task: Task) -> bool:
+        """Return whether a task is unwanted, and clients would not keep using it after its stop.
+
+        Without gossip, no task can be withdrawn. Other nodes use all tasks of this node until the
+        service has one elsewhere, so scaling down to some of them has to wait.
+        """
+        if task.desired_state is TaskState.REMOVE and overlays(task):
+            peers = (other for other in self.session.tasks() if other.service_id == task.service_id)
+            return all(peer.desired_state is not TaskState.RUNNING for peer in peers)
+        return task.desired_state > TaskState.RUNNING
 
     def _report(self, task: Task, container: ExistingContainer, state: TaskState, err: str) -> None:
         observed = container.observed

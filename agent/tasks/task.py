@@ -27,7 +27,7 @@ from agent.tasks.container import (
 )
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import ListeningCheck, listening_versions, versions_by_port
-from agent.tasks.status import MESSAGES, container_status, explain_absence, outcome_of
+from agent.tasks.status import MESSAGES, container_status, explain_absence, may_give_up, outcome_of
 from agent.tasks.stop_signal import StopSignal
 from agent.watched import Changes, Watched, next_poll
 from swarm.compat_messages import split_warnings
@@ -178,7 +178,8 @@ class ServiceTask:
         """
         while overlays(self.task) and self._state < TaskState.RUNNING and not self._is_live:
             is_stuck = self._networks.is_stalled and self._stage() is not Stage.SERVING
-            if is_stuck and self._session.phase is SessionPhase.ACTIVE:  # Only managers replace it.
+            has_managers = self._session.phase is SessionPhase.ACTIVE  # Only they can replace it.
+            if is_stuck and has_managers and (self._should_stop or may_give_up(self.task)):
                 raise ContainerLostError(
                     "the node's data plane stalled before the task had started"
                 )

@@ -30,6 +30,7 @@ from agent.tasks.runner import TaskRunner
 from agent.tasks.spec import spec_digest, workload_id
 from agent.tasks.task import TaskTiming
 from agent.watched import Changes, Watched
+from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.errors import ConflictError, HostError, NotFoundError
 from swarm.model import (
@@ -619,6 +620,34 @@ async def test_a_stranded_task_that_was_given_up_never_starts(world, is_stuck):
     assert not world.events
 
 
+async def test_a_stranded_task_is_not_scaled_away_while_other_nodes_would_use_it(world, is_stuck):
+    async with world.start():
+        world.assign(task())
+        await world.reached("RUNNING")
+    running = task(status=world.session.log[-1])
+    world.runtime.workloads[workload_id("t2")] = world.runtime.get(ID)
+    world.assign(replace(running, id="t2", slot=2))
+    world.assign(replace(running, desired_state=TaskState.REMOVE))
+    is_stuck.set(True)
+    await asyncio.sleep(0.02)
+    assert "stop" not in world.events
+    world.assign(replace(running, id="t2", slot=2, desired_state=TaskState.REMOVE))
+    await until(lambda: world.events.count("stop") == 2)
+
+
+async def test_a_task_that_would_not_be_replaced_waits_for_the_networks(world, is_stuck):
+    never = specs_pb2.RestartPolicy(condition=specs_pb2.RESTART_CONDITION_NONE)
+    world.assign(task(spec=replace(task().spec, restart=never.SerializeToString())))
+    is_stuck.set(True)
+    await asyncio.sleep(0.02)
+    assert not world.session.log
+    is_stuck.set(False)
+    world.networks.is_stalled = True
+    async with world.start():
+        await world.reached("RUNNING")
+    assert world.session.states == RAN
+
+
 async def test_a_brief_failure_of_the_networks_costs_no_task(world, is_stuck, monkeypatch):
     monkeypatch.setattr(stranded, "PATIENCE", 3600)
     world.assign(task())
@@ -838,7 +867,9 @@ async def test_a_task_that_the_keeper_has_signalled_is_shut_down(world, monkeypa
         await world.reached("RUNNING")
     if exit_code is not None:
         world.runtime.end(ID, exit_code)
-    monkeypatch.setattr("agent.tasks.stop_signal.stop_signals", lambda _: {"t1": time.monotonic() - 60})
+    monkeypatch.setattr(
+        "agent.tasks.stop_signal.stop_signals", lambda _: {"t1": time.monotonic() - 60}
+    )
     async with world.start():
         await world.reached("SHUTDOWN")
     assert world.runtime.graces == ([0] if exit_code is None else [])
