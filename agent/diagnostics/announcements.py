@@ -25,14 +25,16 @@ async def list_announcements(
 
 
 def _announced(network: LocalNetwork, empty: Collection[str]) -> Iterator[AnnouncementFacts]:
-    """Yield a network's tasks. Those of absent nodes are only a fallback, and are left out."""
+    """Yield a network's tasks. Those of absent nodes count only if no other task serves."""
+    preferred = (row.record for row in network.endpoints.rows.values() if not row.is_fallback)
+    served = {record.service_id for record in preferred if not record.service_disabled}
     ended: set[str] = set()
     for attachment in network.attachments.values():
         if attachment.netns in empty:
             ended.update(addresses_by_key(attachment))
     for key, endpoint in network.endpoints.rows.items():
         record = endpoint.record
-        if not record.service_id or endpoint.silent:
+        if not record.service_id or (endpoint.is_fallback and record.service_id in served):
             continue
         location = network.remote.by_key.get(key)
         yield AnnouncementFacts(

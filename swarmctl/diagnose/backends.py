@@ -36,6 +36,7 @@ class Stale:
     address: str = field(compare=False)
     reason: str = field(compare=False)
     is_backend: bool = field(compare=False)
+    is_node_ready: bool = field(compare=False)
     users: set[str] = field(compare=False)
 
 
@@ -44,7 +45,8 @@ def find_stale(
 ) -> set[Stale]:
     """Compare the nodes' tables, by host name, with the managers' tasks.
 
-    Nodes that are not ready are left out, because the managers do not know what runs on them.
+    The managers do not know what runs on a node that is not ready, so its tasks count only if it
+    has reported their end.
     """
     tasks = _TaskIndex(facts.tasks)
     names = {node.id: name for name, node in facts.nodes.items()}
@@ -63,7 +65,8 @@ def find_stale(
         else:
             node = (task and names.get(task.node_id)) or entry.vtep or "an unknown node"
         reason = _why_stale(entry, task, own.get((node, entry.name)), is_asked=node in tables)
-        if reason and unready.isdisjoint((node, user)):
+        has_ended = task is not None and TaskState.RUNNING < task.status.state < TaskState.ORPHANED
+        if reason and user not in unready and (has_ended or node not in unready):
             stale = Stale(
                 name=entry.name,
                 node=node,
@@ -71,6 +74,7 @@ def find_stale(
                 address=entry.address,
                 reason=reason,
                 is_backend=entry.is_backend,
+                is_node_ready=node not in unready,
                 users=set(),
             )
             found.setdefault(stale, stale).users.add(user)
@@ -123,7 +127,9 @@ def judge_stale(stale: Iterable[Stale], docker_nodes: Collection[str] = ()) -> I
             examples += f"; and {len(tasks) - MAX_EXAMPLES} more"
         restart = "systemctl restart " + ("docker" if node in docker_nodes else "swarm")
         fix = f"run on {node}: {restart}"
-        if users := sorted({user for task in tasks for user in task.users} - {node}, key=natural):
+        if not tasks[0].is_node_ready:
+            fix = f"make {node} ready again, or run the service on another node"
+        elif users := sorted({user for task in tasks for user in task.users} - {node}, key=natural):
             more = " and other nodes" if len(users) > MAX_EXAMPLES else ""
             listed = ", ".join(users[:MAX_EXAMPLES])
             fix += f"; if the entries remain, restart the daemon of {listed}{more}"

@@ -64,6 +64,9 @@ def test_a_daemon_that_stalls_while_it_starts_reports_exits_and_can_be_drained()
         def containers(host, name):
             return hosts.docker(host, "ps", "-q", f"--filter=name={name}").split()
 
+        def doctor():
+            return lab.run("m1", "swarm", "doctor").stdout
+
         def status():
             template = "--format={{.Status.State}} {{.Status.Message}}"
             return hosts.docker("m1", "node", "inspect", template, "w1")
@@ -73,6 +76,7 @@ def test_a_daemon_that_stalls_while_it_starts_reports_exits_and_can_be_drained()
         set_availability("m1", "pause")
         create("crashes")
         create("serves")
+        create("pinned", "--replicas=3", "--constraint=node.hostname==w1", "--publish=8080:80")
         set_availability("m1", "active")
         serving = containers("w1", "serves")
         stopped = lab.kill("w1", number=signal.SIGTERM)
@@ -80,10 +84,16 @@ def test_a_daemon_that_stalls_while_it_starts_reports_exits_and_can_be_drained()
         with stalled_start(lab, "w1"):
             eventually(status, lambda text: "data plane is stalled" in text, seconds=120)
             assert status().startswith("disconnected")
+            hosts.docker("m1", "service", "scale", "-d", "pinned=2")
             hosts.docker("w1", "kill", *containers("w1", "crashes"))
             eventually(lambda: containers("m1", "crashes"), bool)
             assert "exit (137)" in hosts.docker("m1", "service", "ps", "--no-trunc", "crashes")
             assert containers("w1", "serves") == serving
+            assert len(containers("w1", "pinned")) == 3, "m1 still sends requests to each"
+            hosts.docker("w1", "kill", *containers("w1", "pinned")[:2])
+            eventually(doctor, lambda text: "is a backend of pinned" in text, seconds=120)
+            assert "backend of crashes" not in doctor(), "its replacement takes precedence"
+            hosts.docker("m1", "service", "rm", "pinned")
             set_availability("w1", "drain")
             eventually(lambda: containers("m1", "serves"), bool)
             assert not containers("w1", "serves")

@@ -137,6 +137,14 @@ def test_a_node_that_is_down_is_not_judged():
     assert [check.status for check in cluster.check()] == [Status.OK]
 
 
+@pytest.mark.parametrize("w1", [NodeState.DISCONNECTED, NodeState.DOWN])
+def test_an_ended_task_that_its_node_cannot_withdraw_is_named(w1):
+    (check,) = Cluster(TaskState.FAILED, {"m1": [REMOTE]}, w1=w1).check()
+    assert check.status is Status.FAILED
+    assert "web.1.t1 (10.0.1.5) is a backend of web" in check.text
+    assert check.fix == "make w1 ready again, or run the service on another node"
+
+
 def test_only_an_entry_that_is_wrong_in_every_look_counts():
     other = {"m1": [replace(REMOTE, name="web.2.t2")], "w1": []}
     cluster = Cluster(TaskState.FAILED, *len(PAUSES) * [BOTH], other)
