@@ -33,6 +33,13 @@ def run() -> Sequence[Row]:
     return run_emulated("bench.replay_window", count_instructions=False, cores=CPUS)
 
 
+def count_errors(world: Overlay) -> Counter[str]:
+    errors = Counter[str]()
+    for node in world.nodes:
+        errors.update(node.call(ipsec_errors.read))
+    return errors
+
+
 def measure(directory: Path) -> list[Row]:
     """Run one sender on each CPU at the same time, through the same association."""
     with closing(Overlay(directory)) as world:
@@ -46,10 +53,10 @@ def measure(directory: Path) -> list[Row]:
         is_ready = f'[ "$(ss -Hltn | wc -l)" = {CPUS} ] && break'
         server.sh(f"{listen}for i in $(seq 300); do {is_ready}; sleep 0.2; done")
         send = f"iperf3 -c {address} -t {SECONDS} -P 2"
+        before = count_errors(world)
         client.sh("".join(f"taskset -c {c} {send} -p {p} & " for c, p in ports.items()) + "wait")
-        errors = Counter[str]()
-        for node in world.nodes:
-            errors.update(node.call(ipsec_errors.read))
+        errors = count_errors(world)
+        errors.subtract(before)
         sent = conversations.statistics(client.netns)
         ordinary = conversations.forwarded(router)
     if not errors:
@@ -63,6 +70,8 @@ def measure(directory: Path) -> list[Row]:
         "dropped by the replay window": late,
         "dropped by IPsec for other reasons": errors.total() - late,
     }
+    for period, counters in ("before", before), ("during", errors):
+        counts |= {f"{name} {period} the transfer": count for name, count in (+counters).items()}
     return [Row(what=what, value=count, unit="packets") for what, count in counts.items()]
 
 
