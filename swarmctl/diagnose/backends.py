@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from swarm.docker.task_templates import task_name
-from swarm.model import Task, TaskState
+from swarm.model import Node, NodeState, Task, TaskState
 from swarm.reports.facts import AnnouncementFacts
 from swarmctl.diagnose.check import Check, failed, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
@@ -65,8 +65,8 @@ def find_stale(
         else:
             node = (task and names.get(task.node_id)) or entry.vtep or "an unknown node"
         reason = _why_stale(entry, task, own.get((node, entry.name)), is_asked=node in tables)
-        has_ended = task is not None and TaskState.RUNNING < task.status.state < TaskState.ORPHANED
-        if reason and user not in unready and (has_ended or node not in unready):
+        is_certain = node not in unready or _has_reported_end(facts.nodes[node], task)
+        if reason and is_certain and user not in unready:
             stale = Stale(
                 name=entry.name,
                 node=node,
@@ -79,6 +79,12 @@ def find_stale(
             )
             found.setdefault(stale, stale).users.add(user)
     return set(found)
+
+
+def _has_reported_end(node: Node, task: Task | None) -> bool:
+    if task is None:  # On a node that is down, it may have been orphaned and still run.
+        return node.status.state is NodeState.DISCONNECTED
+    return TaskState.RUNNING < task.status.state < TaskState.ORPHANED
 
 
 def _why_stale(

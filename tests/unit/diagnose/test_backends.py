@@ -145,6 +145,13 @@ def test_an_ended_task_that_its_node_cannot_withdraw_is_named(w1):
     assert check.fix == "make w1 ready again, or run the service on another node"
 
 
+@pytest.mark.parametrize(
+    ("w1", "status"), [(NodeState.DISCONNECTED, Status.FAILED), (NodeState.DOWN, Status.OK)]
+)
+def test_a_deleted_task_has_ended_unless_its_node_is_down(w1, status):
+    assert [check.status for check in Cluster(None, {"m1": [REMOTE]}, w1=w1).check()] == [status]
+
+
 def test_only_an_entry_that_is_wrong_in_every_look_counts():
     other = {"m1": [replace(REMOTE, name="web.2.t2")], "w1": []}
     cluster = Cluster(TaskState.FAILED, *len(PAUSES) * [BOTH], other)
