@@ -15,12 +15,20 @@ from pathlib import Path
 
 import pytest
 from support.lab.labs import clean_lab
-from support.lab.releases import FIFTH, FOURTH, LAST, SEVENTH, SIXTH, THIRD, Release
+from support.lab.releases import EIGHTH, FIFTH, FOURTH, LAST, SEVENTH, SIXTH, THIRD, Release
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
-RELEASES = {"0.2": THIRD, "0.3": FOURTH, "0.4": FIFTH, "0.5": SIXTH, "0.6": SEVENTH, "0.7": LAST}
+RELEASES = {
+    "0.2": THIRD,
+    "0.3": FOURTH,
+    "0.4": FIFTH,
+    "0.5": SIXTH,
+    "0.6": SEVENTH,
+    "0.7": EIGHTH,
+    "0.8": LAST,
+}
 RECORD = os.environ.get("RECORD", "")
 OUTPUTS = Path(__file__).with_name("outputs")
 

@@ -14,6 +14,7 @@ from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.lab.mesh_connections import open_connections
 from support.lab.releases import (
+    EIGHTH,
     FIFTH,
     FIRST,
     FOURTH,
@@ -31,9 +32,19 @@ from swarmctl.lab.processes import processes_of, wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(400)]
 
-LOG_FORMATS = {FIRST: 0, SECOND: 0, THIRD: 1, FOURTH: 2, FIFTH: 3, SIXTH: 4, SEVENTH: 4, LAST: 4}
+LOG_FORMATS = {
+    FIRST: 0,
+    SECOND: 0,
+    THIRD: 1,
+    FOURTH: 2,
+    FIFTH: 3,
+    SIXTH: 4,
+    SEVENTH: 4,
+    EIGHTH: 4,
+    LAST: 4,
+}
 """The highest log format that the tests make each release write."""
-EARLIER = (SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
+EARLIER = (SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
 """The releases before the last one that have backups."""
 
 SERVER = (

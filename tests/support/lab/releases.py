@@ -28,7 +28,8 @@ FOURTH = "5dc0dcb6"  # 0.3.0
 FIFTH = "45639281"  # 0.4.0
 SIXTH = "30a853f2"  # 0.5.0
 SEVENTH = "e59a49f5"  # 0.6.0
-LAST = "3d811896"  # 0.7.0
+EIGHTH = "3d811896"  # 0.7.0
+LAST = "babed8ae"  # 0.8.0
 
 _UNKNOWN_OPTIONS = {FIRST: ("--engine", "--api-addr", "--share")}
 """What the lab passes to daemons, and a release does not know."""
