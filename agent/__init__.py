@@ -1,7 +1,7 @@
 """The agent: the process on every node that connects its containers to the cluster's networks.
 
 - ``daemon`` starts everything, and is the place to start reading. ``config`` reads its options.
-  ``crashes`` detects a crash loop.
+- ``lifecycle`` supervises the daemon's subprocesses and asyncio tasks, and detects a crash loop.
 - ``api`` serves the local API for the command line, and ``metrics`` serves Prometheus metrics.
 - ``member`` manages this node's cluster membership, and ``session`` its connection to a manager.
 - ``networks`` attaches containers to networks. It uses ``dataplane`` (the kernel), ``gossip``
@@ -15,7 +15,7 @@
 - ``linux`` wraps netlink, sysctls and other kernel interfaces. ``nft`` manages nftables tables.
 - ``diagnostics`` answers diagnostic queries.
 - ``rehearsal`` tries a node's networks and tasks before ``swarm migrate`` changes anything.
-- ``processes``, ``supervision`` and ``watched`` are helpers for subprocesses and asyncio tasks.
+- ``watched`` lets one component wait for the state of another.
 
 ``docs/internals/architecture.md`` follows commands through these packages.
 """

@@ -30,13 +30,6 @@ from agent.api.proxy import ManagerProxy
 from agent.api.redirect import Redirect
 from agent.api.server import ApiServer
 from agent.api.service import LocalService
-from agent.crashes import (
-    LOOP_RUNS,
-    Crashes,
-    forget_crashes,
-    forget_crashes_if_started_by_hand,
-    record_start,
-)
 from agent.diagnostics.answers import Answers
 from agent.diagnostics.listener import listen
 from agent.dns.names import NameTable
@@ -45,13 +38,20 @@ from agent.engines.detect import DOCKER, PODMAN
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.keeper.protocol import ESP
+from agent.lifecycle.crashes import (
+    LOOP_RUNS,
+    Crashes,
+    forget_crashes,
+    forget_crashes_if_started_by_hand,
+    record_start,
+)
+from agent.lifecycle.stop_limit import limit_stop
+from agent.lifecycle.supervision import cancel, first_of
 from agent.linux.descriptors import allow_many
 from agent.member.addressing import follow_host
 from agent.member.member import Member
 from agent.member.state import RunDirectory
 from agent.runtime.runtime import Runtime
-from agent.stop_limit import limit_stop
-from agent.supervision import cancel, first_of
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError, PreconditionError, SwarmError, first_error
 from swarm.net.sockets import split_target

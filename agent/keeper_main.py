@@ -32,7 +32,7 @@ from agent.keeper.activation import SocketActivation
 from agent.keeper.order_listener import OrderListener
 from agent.keeper.protocol import API, DNS, GUARD, ORDERS, READY, Held
 from agent.keeper.standby import Standby
-from agent.supervision import first_of
+from agent.lifecycle.supervision import first_of
 from swarm.contract import KEEPER_NAME
 from swarm.process.log import configure
 from swarm.process.stderr import write_in_background

@@ -1,6 +1,6 @@
 """Keeps deprecated import paths, names and keyword arguments working.
 
-Compatibility with 0.5 and earlier: using an old name issues a :class:`DeprecationWarning` and
+Compatibility with 0.8 and earlier: using an old name issues a :class:`DeprecationWarning` and
 resolves to its replacement. ``python -m`` also works with old paths. Every process loads this
 module, so it imports as little as possible.
 """
@@ -31,6 +31,7 @@ MOVED = {
     "agent.balancer.mesh_upgrade": "agent.ports.compat_connections",
     "agent.balancer.port_claims": "agent.ports.claims",
     "agent.balancer.port_directory": "agent.ports.directory",
+    "agent.crashes": "agent.lifecycle.crashes",
     "agent.dataplane.kernel.fast_upgrade": "agent.dataplane.kernel.compat_fast_path",
     "agent.dataplane.plan.reachability": "agent.dataplane.plan.liveness_detector",
     "agent.dataplane.plan.roll_call": "agent.dataplane.plan.liveness_probe",
@@ -39,7 +40,10 @@ MOVED = {
     "agent.keeper.handover": "agent.keeper.protocol",
     "agent.networks.route_keeper": "agent.networks.route_updater",
     "agent.nft.keeper": "agent.nft.writer",
+    "agent.processes": "agent.lifecycle.processes",
     "agent.runtime.shims": "agent.runtime.compat_shims",
+    "agent.stop_limit": "agent.lifecycle.stop_limit",
+    "agent.supervision": "agent.lifecycle.supervision",
     "manager.cluster.client_lists": "manager.cluster.allowlists",
     "manager.cluster.stored_labels": "manager.cluster.compat_labels",
     "manager.process.garbage": "manager.process.gc_tuning",

@@ -20,11 +20,11 @@ from typing import Final
 
 import structlog
 
-from agent import processes
 from agent.config import Options
 from agent.engines.detect import SOCKETS
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.protocol import API, Held
+from agent.lifecycle import processes
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError
 from swarm.net.sockets import listen_tcp, listen_unix, split_target

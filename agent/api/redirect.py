@@ -15,7 +15,7 @@ from typing import Final
 
 import structlog
 
-from agent.processes import readable
+from agent.lifecycle.processes import readable
 from swarm.linux import libc
 
 DELAY: Final = 0.15

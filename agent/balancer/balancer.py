@@ -29,10 +29,10 @@ from agent.balancer.rules import MESH_PORTS, PUBLISHED_PORTS, VIRTUAL_ADDRESSES
 from agent.dataplane import Dataplane
 from agent.dataplane.names import PORT_RESETS_TABLE, SERVICE_RESETS_TABLE
 from agent.endpoints import Endpoint, EndpointTable
+from agent.lifecycle.supervision import RetryLoop
 from agent.linux import conntrack
 from agent.nft.writer import TableWriter
 from agent.places import HOST, Place, RouterOrHost
-from agent.supervision import RetryLoop
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.linux.nftables import NftablesError
 from swarm.reports.mesh import MESH_ADDRESSES

@@ -16,7 +16,7 @@ from agent.dataplane.plan.esp_handshake import Announcement
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
 from agent.keeper.kept_socket import KeptSocket
-from agent.supervision import RetryLoop
+from agent.lifecycle.supervision import RetryLoop
 
 RETRY: Final = 1.0
 """Seconds before a failed round of the key exchange is retried."""

@@ -28,8 +28,8 @@ from agent.dataplane.watch.container_monitor import Port
 from agent.dataplane.watch.monitor import Notifications, Topic
 from agent.dataplane.watch.sysctl_monitor import Polled, SysctlMonitor
 from agent.dataplane.worker import Worker
+from agent.lifecycle.processes import readable
 from agent.places import HOST, ContainerNetns, Place
-from agent.processes import readable
 from agent.watched import next_poll
 from swarm.contract import MESH_DEVICE
 from swarm.errors import NotFoundError, SwarmError

@@ -22,7 +22,7 @@ import structlog
 from agent.engines.detect import EngineVersion, Event
 from agent.engines.facts import data_paths
 from agent.engines.userns import IdMap
-from agent.processes import readable
+from agent.lifecycle.processes import readable
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import PreconditionError, UnavailableError
 from swarm.model import EngineDescription, NodeDescription

@@ -20,7 +20,7 @@ import structlog
 
 from agent.engines.detect import DOCKER, PODMAN, Event, find_engine
 from agent.engines.parts import ENGINE_PARTS, EngineParts
-from agent.supervision import first_of
+from agent.lifecycle.supervision import first_of
 from agent.watched import Watched, next_poll
 from swarm.contract import ENGINE_PROBLEM_PREFIX
 from swarm.errors import SwarmError, UnavailableError

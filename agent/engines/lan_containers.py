@@ -20,10 +20,10 @@ from agent.engines.detect import Event
 from agent.engines.docker import Docker, read_container
 from agent.engines.host import CONNECTED, HostEngine
 from agent.engines.networks import EngineNetworks
+from agent.lifecycle.supervision import cancel
 from agent.networks import Attachment, NetnsOwner, Networks, ServiceConfig, Stage
 from agent.networks.attachment import names_of_task
 from agent.session.service import Session
-from agent.supervision import cancel
 from swarm.contract import SHORT_ID, TASK_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import SwarmError

@@ -7,11 +7,11 @@ import re
 import socket
 from typing import Final
 
+from agent.lifecycle.processes import readable
 from agent.linux import rtnetlink
 from agent.linux.netlink import NETLINK_ROUTE
 from agent.linux.rtnetlink import RouteSocket
 from agent.linux.subscription import receive, subscribe
-from agent.processes import readable
 from swarm.errors import ConflictError, InvalidArgumentError
 from swarm.linux.netns import in_netns
 

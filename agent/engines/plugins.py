@@ -25,11 +25,11 @@ from agent.engines.cni.service import CniService
 from agent.engines.detect import DOCKER, PODMAN, find_engine
 from agent.engines.host import HostEngine
 from agent.engines.subnets import SharedSubnets
+from agent.lifecycle.supervision import first_of
 from agent.networks import Networks, NetworksGate
 from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.session.wire import SwarmSubnets, networks_untrusted, subnets_untrusted
-from agent.supervision import first_of
 from agent.watched import Watched, next_poll
 from swarm.api.overswarm.v1.networks_pb2 import ConfirmNetworksRequest, WatchNetworksRequest
 from swarm.api.overswarm.v1.networks_pb2_grpc import AttachableNetworksStub

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from agent.engines.docker import PING_SECONDS, Docker
+from agent.lifecycle.processes import readable
 from agent.linux.init_process import CONTAINER_ID
-from agent.processes import readable
 from swarm.docker import process
 from swarm.linux import libc
 from swarm.linux.peers import below

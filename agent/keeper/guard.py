@@ -16,8 +16,8 @@ from typing import Final
 import structlog
 
 from agent.keeper.protocol import Held
+from agent.lifecycle.processes import readable
 from agent.linux.subscription import receive
-from agent.processes import readable
 from swarm.errors import HostError
 from swarm.linux.nftables import LibraryCrashError, Nftables, NftablesError
 

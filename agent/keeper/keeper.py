@@ -11,11 +11,11 @@ from typing import Final
 
 import structlog
 
-from agent import processes
 from agent.keeper import legacy, protocol
 from agent.keeper.protocol import API, DNS, PORT, QUEUE, READY, Held
 from agent.keeper.shell import start_keeper
-from agent.processes import readable
+from agent.lifecycle import processes
+from agent.lifecycle.processes import readable
 from agent.watched import next_poll
 
 POLL_SECONDS: Final = 1.0

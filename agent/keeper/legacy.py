@@ -23,8 +23,8 @@ from agent.keeper import protocol
 from agent.keeper.protocol import API, Held
 from agent.keeper.shell import start_shell
 from agent.keeper.standby import POLL_SECONDS, Standby
-from agent.processes import readable
-from agent.supervision import first_of
+from agent.lifecycle.processes import readable
+from agent.lifecycle.supervision import first_of
 
 CONTROL: Final = "keeper.sock"
 

@@ -18,8 +18,8 @@ import structlog
 
 from agent.keeper import order_files
 from agent.keeper.orders import StopOrders, StoppableTask
+from agent.lifecycle.processes import readable
 from agent.linux.init_process import InitProcess, signal_number
-from agent.processes import readable
 from swarm.contract import GOSSIP_PORT
 from swarm.keeper_protocol import MAX_ORDER, PREFIX
 from swarm.timing import MIN_HOST_SILENCE

@@ -11,12 +11,12 @@ from typing import Final, TypeAlias
 
 import structlog
 
-from agent import processes
-from agent.crashes import read_crashes
 from agent.keeper import protocol
 from agent.keeper.protocol import Held
-from agent.processes import readable
-from agent.supervision import first_of
+from agent.lifecycle import processes
+from agent.lifecycle.crashes import read_crashes
+from agent.lifecycle.processes import readable
+from agent.lifecycle.supervision import first_of
 from agent.watched import Watched
 from swarm.errors import HostError
 from swarm.linux import libc

@@ -17,9 +17,9 @@ from typing import Final
 
 import structlog
 
+from agent.lifecycle.supervision import cancel
 from agent.member.address import split_host_port
 from agent.member.certificate import fetch_root, request_certificate
-from agent.supervision import cancel
 from swarm.errors import (
     DeadlineError,
     InvalidArgumentError,

@@ -24,8 +24,8 @@ from typing import Any, Final
 
 import structlog
 
-from agent import processes
 from agent.dataplane.drivers.host_routes import routes_label
+from agent.lifecycle import processes
 from agent.member.address import Addresses
 from agent.member.settings import InitOptions, RestoreOptions
 from agent.watched import Watched, wait_for

@@ -17,6 +17,7 @@ from agent.engines.cni.files import RuntimeFiles
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.keeper.protocol import GUARD, PORT
+from agent.lifecycle.supervision import cancel, supervise
 from agent.member import backup
 from agent.member.address import Addresses
 from agent.member.certificate import is_manager
@@ -31,7 +32,6 @@ from agent.member.stop_orders import KeeperBriefer
 from agent.networks import Networks
 from agent.runtime.runtime import Runtime
 from agent.session.events import SessionPhase
-from agent.supervision import cancel, supervise
 from agent.watched import Changes
 from swarm.contract import NOT_IN_SWARM, NOT_LOCKED, WRONG_UNLOCK_KEY
 from swarm.errors import (

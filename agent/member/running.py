@@ -25,6 +25,7 @@ from agent.gossip import Gossip
 from agent.images.fetcher import ImageFetcher
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
+from agent.lifecycle.supervision import supervise
 from agent.linux import privileges
 from agent.member.certificate import expiry_problem, is_manager
 from agent.member.describe import describe
@@ -54,7 +55,6 @@ from agent.session.events import (
     TaskRemoved,
 )
 from agent.session.service import Session
-from agent.supervision import supervise
 from agent.tasks.container import Observed
 from agent.tasks.devices import DeviceWatcher
 from agent.tasks.host import ImageHost

@@ -21,9 +21,9 @@ from agent.keeper.order_listener import OrderListener
 from agent.keeper.orders import Briefing, StoppableTask
 from agent.keeper.protocol import ORDERS
 from agent.keeper.shell import is_downgraded
+from agent.lifecycle.supervision import cancel
 from agent.member.state import MemberInfo
 from agent.session.service import Session
-from agent.supervision import cancel
 from agent.tasks.container import Observed
 from swarm.keeper_protocol import KEY_SIZE
 from swarm.model import KeeperContact, Task, TaskState

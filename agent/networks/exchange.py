@@ -13,11 +13,11 @@ import structlog
 from agent.dataplane import Dataplane
 from agent.gossip import ChangeKind, Gossip, TableChange
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE
+from agent.lifecycle.supervision import RetryLoop
 from agent.networks.absent_peers import AbsentPeer
 from agent.networks.lans import Lan
 from agent.networks.network import LocalNetwork
 from agent.networks.routes import CLAIM_TABLE
-from agent.supervision import RetryLoop
 from swarm.presence import MEANINGS, Meaning, Presence
 from swarm.timing import RETURN_HOLD
 from swarm.util.ip import IPAddress

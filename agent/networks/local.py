@@ -19,6 +19,7 @@ from agent.dataplane.names import outbound_name
 from agent.dns import records
 from agent.dns.names import NameTable
 from agent.gossip import Gossip, TableChange
+from agent.lifecycle.supervision import RetryLoop, Throttle
 from agent.networks.announcements import Announcements
 from agent.networks.attachment import Attachment
 from agent.networks.exchange import EndpointExchange
@@ -32,7 +33,6 @@ from agent.networks.service_names import ServiceNames
 from agent.policy import Policies
 from agent.ports.mesh import RoutingMesh
 from agent.session.service import Session
-from agent.supervision import RetryLoop, Throttle
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError
 from swarm.model import Network, Node
 from swarm.reports.facts import PolicyFacts

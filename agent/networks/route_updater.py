@@ -9,11 +9,11 @@ from typing import Final
 
 import structlog
 
+from agent.lifecycle.supervision import RetryLoop
 from agent.linux.addresses import InterfaceWatch
 from agent.networks.attachment import Attachment
 from agent.networks.network import LocalNetwork
 from agent.networks.routes import Claim
-from agent.supervision import RetryLoop
 from swarm.errors import SwarmError
 
 PAUSE: Final = 0.05

@@ -15,6 +15,7 @@ import structlog
 
 from agent.dataplane import Dataplane
 from agent.endpoints import EndpointTable, NetworkMember
+from agent.lifecycle.supervision import RetryLoop
 from agent.nft import Table
 from agent.nft.writer import TableWriter
 from agent.places import HOST, RouterOrHost
@@ -25,7 +26,6 @@ from agent.policy.gate import LOOKUPS, NameGate
 from agent.policy.matches import by_set
 from agent.policy.network import Change, NetworkTable, resolve
 from agent.session.service import Session
-from agent.supervision import RetryLoop
 from agent.watched import Changes
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub

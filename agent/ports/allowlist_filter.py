@@ -21,6 +21,7 @@ from agent.dataplane import Dataplane
 from agent.keeper.guard import table_changed
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.protocol import GUARD, Held
+from agent.lifecycle.supervision import RetryLoop, first_of
 from agent.linux.netlink import NETLINK_NETFILTER
 from agent.linux.subscription import NFTABLES_GROUP, subscribe
 from agent.nft.table import Table, replace_commands
@@ -31,7 +32,6 @@ from agent.ports.allowlist_rules import TABLE, Filter
 from agent.ports.claims import Port, Prefixes
 from agent.ports.directory import PortDirectory, host_ports
 from agent.session.service import Session
-from agent.supervision import RetryLoop, first_of
 from agent.watched import Watched
 from swarm.api.overswarm.v1 import policy_pb2 as pb
 from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub

@@ -26,9 +26,9 @@ from typing import Any, Final, NamedTuple
 import structlog
 
 from agent.dataplane.plan.timeouts import UDP_TIMEOUT
+from agent.lifecycle.processes import readable
 from agent.linux.descriptors import lifted
 from agent.ports.mesh_rules import LOOPBACK, RELAY_TARGET
-from agent.processes import readable
 from swarm.linux.libc import IP_FREEBIND
 from swarm.net.limiter import FairLimiter, ipv6_groups
 from swarm.util.ip import IPAddress

@@ -24,6 +24,7 @@ from agent.dataplane.kernel.features import has_egress_hook
 from agent.dataplane.model import OverlayNetwork
 from agent.endpoints import EndpointTable
 from agent.gossip.records import PeerRecord
+from agent.lifecycle.supervision import RetryLoop
 from agent.linux import conntrack
 from agent.nft import Elements
 from agent.nft.writer import TableWriter
@@ -37,7 +38,6 @@ from agent.ports.host_listeners import INTERVAL, POLL
 from agent.ports.mesh_members import BATCH, NODES, MeshMembers
 from agent.ports.mesh_rules import MeshNode
 from agent.ports.owners import PortOwners
-from agent.supervision import RetryLoop
 from agent.watched import next_poll
 from swarm.errors import HostError, NotFoundError, SwarmError
 from swarm.reports.problems import Problem

@@ -14,6 +14,7 @@ from agent.dataplane import Dataplane, DataplaneSettings
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.engines.driver import check_docker_labels
+from agent.lifecycle.supervision import cancel
 from agent.networks import AttachRequest, Networks, NetworkService, Stage
 from agent.networks.network import is_overlay
 from agent.rehearsal.dry_run import DryContainer, DryDocker, DryImages, DryPlugins
@@ -21,7 +22,6 @@ from agent.rehearsal.findings import Findings, Subject
 from agent.session.core import SessionCore
 from agent.session.service import Session
 from agent.session.wire import assignments_untrusted, networks_untrusted, session_untrusted
-from agent.supervision import cancel
 from agent.tasks.endpoints import overlays
 from agent.tasks.host import ImageHost
 from agent.tasks.spec import workload_spec

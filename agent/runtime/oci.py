@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from agent.processes import UNPROTECTED, output, readable
+from agent.lifecycle.processes import UNPROTECTED, output, readable
 from swarm.errors import DeadlineError, HostError
 from swarm.linux import libc
 from swarm.linux.distribution import how_to_install

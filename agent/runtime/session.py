@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from agent.lifecycle.processes import readable
 from agent.linux.descriptors import lifted
 from agent.linux.hangup import children, hang_up
-from agent.processes import readable
 from agent.runtime.bundle import NOT_EXECUTABLE
 from agent.runtime.spec import CommandError
 from swarm.errors import UnavailableError

@@ -18,7 +18,7 @@ from typing import Final
 import grpc
 import grpc.aio
 
-from agent.supervision import first_of
+from agent.lifecycle.supervision import first_of
 from swarm.api.docker.swarmkit import dispatcher_pb2, dispatcher_pb2_grpc
 from swarm.errors import SwarmError, UnavailableError
 from swarm.identity.certs import MANAGER_NAME

@@ -17,6 +17,7 @@ import grpc
 import grpc.aio
 import structlog
 
+from agent.lifecycle.supervision import first_of
 from agent.session import wire
 from agent.session.core import SessionCore
 from agent.session.events import (
@@ -32,7 +33,6 @@ from agent.session.events import (
     SessionPhase,
 )
 from agent.session.heartbeat import SilentManagerError, send_heartbeat
-from agent.supervision import first_of
 from agent.watched import Changes
 from swarm.api import codec
 from swarm.api.docker.swarmkit import (

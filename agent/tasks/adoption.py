@@ -14,8 +14,8 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
 
+from agent.lifecycle.supervision import first_of
 from agent.runtime.spec import State
-from agent.supervision import first_of
 from agent.tasks.container import Observed, ResumeAgainError
 from agent.tasks.engine_container import NOT_FOUND
 from agent.tasks.image import CREATE_TIMEOUT, ImageContainer

@@ -16,10 +16,10 @@ from urllib.parse import quote
 from agent.engines.adapter import Adapter
 from agent.engines.detect import SOCKETS, EngineVersion
 from agent.engines.host import EngineState
+from agent.lifecycle.supervision import first_of
 from agent.runtime.logs import LogLine
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import CommandError, State
-from agent.supervision import first_of
 from agent.tasks import image_spec
 from agent.tasks.container import (
     Command,

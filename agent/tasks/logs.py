@@ -13,9 +13,9 @@ from typing import Any, Final, TypeAlias
 import grpc.aio
 import structlog
 
+from agent.lifecycle.supervision import first_of
 from agent.runtime.logs import LogLine
 from agent.session.service import Session
-from agent.supervision import first_of
 from agent.tasks.container import LogOptions, TaskContainer
 from agent.watched import Changes
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb

@@ -17,11 +17,11 @@ import structlog
 
 from agent.engines.host import HostEngine
 from agent.keeper.order_files import record_stop_signal
+from agent.lifecycle.supervision import first_of
 from agent.runtime.runtime import Runtime
 from agent.runtime.spec import State
 from agent.session.events import SessionPhase
 from agent.session.service import Session
-from agent.supervision import first_of
 from agent.tasks.container import ContainerLostError, ExistingContainer
 from agent.tasks.endpoints import overlays
 from agent.tasks.process import RuntimeContainer

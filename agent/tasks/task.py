@@ -12,12 +12,12 @@ from typing import Final, TypeVar
 
 import structlog
 
+from agent.lifecycle.supervision import first_of
 from agent.networks import Networks, ServiceConfig, Stage
 from agent.networks.attachment import port_config
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
 from agent.session.service import Session
-from agent.supervision import first_of
 from agent.tasks import spec
 from agent.tasks.container import (
     ContainerLostError,

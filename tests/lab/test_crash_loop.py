@@ -14,8 +14,8 @@ from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
 from support.waiting import eventually
 
-from agent.crashes import STARTS_FILE
-from agent.processes import API_PID_FILE
+from agent.lifecycle.crashes import STARTS_FILE
+from agent.lifecycle.processes import API_PID_FILE
 from swarmctl.lab import processes
 from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.crashes import (
+from agent.lifecycle.crashes import (
     SHORT_RUN,
     STARTS_FILE,
     Crashes,
@@ -29,7 +29,7 @@ def test_a_run_must_outlast_the_failed_ones(starts, is_loop, probation):
 
 
 def test_a_loop_lasts_until_a_clean_stop(tmp_path, monkeypatch):
-    monkeypatch.setattr("agent.crashes.SHORT_RUN", float("inf"))
+    monkeypatch.setattr("agent.lifecycle.crashes.SHORT_RUN", float("inf"))
     (tmp_path / STARTS_FILE).write_bytes(b"\xff damaged")
     assert [record_start(tmp_path).is_loop for _ in range(6)] == [False] * 3 + [True] * 3
     forget_crashes(tmp_path)
@@ -42,9 +42,9 @@ def test_a_loop_lasts_until_a_clean_stop(tmp_path, monkeypatch):
     ids=["automatic", "by hand between runs", "by hand during a start", "without systemd"],
 )
 def test_a_start_by_hand_ends_a_loop(tmp_path, monkeypatch, last, is_loop):
-    monkeypatch.setattr("agent.crashes.SHORT_RUN", float("inf"))
+    monkeypatch.setattr("agent.lifecycle.crashes.SHORT_RUN", float("inf"))
     for restarts in (0, 1, 2, 3, 4, last):
-        monkeypatch.setattr("agent.crashes._count_restarts", lambda count=restarts: count)
+        monkeypatch.setattr("agent.lifecycle.crashes._count_restarts", lambda count=restarts: count)
         forget_crashes_if_started_by_hand(tmp_path)
         crashes = record_start(tmp_path)
     assert crashes.is_loop is is_loop

@@ -19,8 +19,8 @@ import structlog
 
 from agent.engines.cni import plugin
 from agent.engines.restarts import ATTEMPTS, after_outages
+from agent.lifecycle.processes import UNPROTECTED, output
 from agent.linux.init_process import CONTAINER_ID
-from agent.processes import UNPROTECTED, output
 from agent.session.service import Session
 from swarm.errors import HostError, SwarmError
 from swarm.util.untrusted import json_untrusted

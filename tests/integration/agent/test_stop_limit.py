@@ -8,7 +8,7 @@ import pytest
 
 PROGRAM = """
 import os, sys, threading
-from agent.stop_limit import limit_stop
+from agent.lifecycle.stop_limit import limit_stop
 from swarm.process.log import configure
 configure(level="info")
 {}

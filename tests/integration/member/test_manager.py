@@ -15,7 +15,7 @@ import pytest
 from support.waiting import until
 from unit.member.test_restored_manager import credentials
 
-from agent import processes
+from agent.lifecycle import processes
 from agent.member import manager as module
 from agent.member.manager import ManagerProcess
 from swarm.contract import CERTIFICATES

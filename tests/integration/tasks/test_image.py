@@ -22,10 +22,10 @@ from support.waiting import until
 from agent.config import Options
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
+from agent.lifecycle.supervision import first_of
 from agent.linux.init_process import InitProcess
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
-from agent.supervision import first_of
 from agent.tasks.container import ContainerLostError, LogOptions, TaskContainer
 from agent.tasks.host import ImageHost
 from agent.tasks.image import ImageContainer

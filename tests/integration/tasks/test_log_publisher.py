@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from agent.supervision import cancel
+from agent.lifecycle.supervision import cancel
 from agent.tasks import logs
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
 from swarm.api.docker.swarmkit import logbroker_pb2_grpc

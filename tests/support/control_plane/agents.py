@@ -80,7 +80,7 @@ class Agent:
         self.thread.send_signal(signal.SIGTERM)
 
     def _limit_stop(self):
-        """Do what :func:`agent.stop_limit.limit_stop` does with a thread."""
+        """Do what :func:`agent.lifecycle.stop_limit.limit_stop` does with a thread."""
         self.world.after(timing.STOP_TIMEOUT, self._exited, self.thread)
 
     def _require_exit(self, thread):

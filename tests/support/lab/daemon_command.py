@@ -8,7 +8,7 @@ import runpy
 import sys
 from pathlib import Path
 
-from agent import processes
+from agent.lifecycle import processes
 from support.disk_watch import watch
 from swarmctl.lab.enter import enter
 

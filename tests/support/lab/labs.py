@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from agent.crashes import forget_crashes
+from agent.lifecycle.crashes import forget_crashes
 from support.harness import forks
 from support.harness.requirements import require_privileges
 from swarm.api.overswarm.v1 import local_pb2

@@ -11,13 +11,13 @@ from unittest import mock
 from agent.balancer import Balancer
 from agent.endpoints import EndpointTable
 from agent.keeper.keeper import SocketKeeper
+from agent.lifecycle.supervision import cancel
 from agent.nft import compare
 from agent.ports import host_listeners
 from agent.ports.allowlist_filter import ClientFilter
 from agent.ports.held_ports import HeldPorts
 from agent.ports.hostports import HostPort, HostPorts
 from agent.ports.mesh import RoutingMesh
-from agent.supervision import cancel
 from support.namespaces.dataplanes import planes
 from support.namespaces.packets import PATIENCE
 from swarm.api.overswarm.v1.policy_pb2 import WatchPortsResponse

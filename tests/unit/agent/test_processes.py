@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent import processes
+from agent.lifecycle import processes
 
 
 async def test_only_processes_of_this_version_are_adopted(

@@ -11,7 +11,7 @@ from support.samples.networks import SampleNode, service_endpoint
 from support.waiting import until
 
 from agent.dataplane.key_exchange import KeyExchange
-from agent.supervision import MAX_PAUSE, WORK_SHARE, RetryLoop, Throttle, cancel
+from agent.lifecycle.supervision import MAX_PAUSE, WORK_SHARE, RetryLoop, Throttle, cancel
 from swarm.errors import HostError
 
 

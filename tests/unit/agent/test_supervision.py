@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from agent.supervision import first_of, supervise
+from agent.lifecycle.supervision import first_of, supervise
 from swarm.errors import HostError, InvariantError
 from swarm.util.backoff import Backoff
 

@@ -6,9 +6,9 @@ import pytest
 
 from agent.engines.facts import engine_facts
 from agent.engines.host import HostEngine
+from agent.lifecycle.supervision import first_of
 from agent.member.engine import EngineWatcher
 from agent.member.state import StateDirectory
-from agent.supervision import first_of
 from swarm.errors import WireError
 
 INFO = {
