@@ -22,7 +22,7 @@ from agent.balancer.backends import (
     backend_of_record,
 )
 from agent.balancer.connections import Connections
-from agent.balancer.established import PATIENCE, Routes
+from agent.balancer.established import MAX_ABSENCE, Routes
 from agent.balancer.host_addresses import HostAddresses
 from agent.balancer.planner import ServiceTable
 from agent.balancer.rules import MESH_PORTS, PUBLISHED_PORTS, VIRTUAL_ADDRESSES
@@ -41,7 +41,7 @@ from swarm.util.ip import IPAddress
 RETRY_DELAY: Final = 1.0
 """Seconds to wait before retrying a failed kernel update."""
 
-HOST_PATIENCE: Final = PATIENCE + 5
+HOST_MAX_ABSENCE: Final = MAX_ABSENCE + 5
 """Seconds for which the host keeps the connections of a port that has left the routing mesh.
 
 The ingress router decides about them, and needs the host to pass its resets on.
@@ -118,7 +118,7 @@ class Balancer:
     def __init__(self, dataplane: Dataplane) -> None:
         self._dataplane = dataplane
         connections = Connections(
-            dataplane, HOST, table=None, reset_table=None, patience=HOST_PATIENCE
+            dataplane, HOST, table=None, reset_table=None, patience=HOST_MAX_ABSENCE
         )
         host = _Network(ServiceTable(PUBLISHED_PORTS), connections)
         self._networks: dict[Scope, _Network] = {HOST: host}
@@ -404,7 +404,7 @@ class Balancer:
                 _place(place),
                 table=layout.table,
                 reset_table=resets,
-                patience=PATIENCE,
+                patience=MAX_ABSENCE,
             )
             self._networks[place] = _Network(
                 connections=connections,

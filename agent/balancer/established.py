@@ -8,7 +8,7 @@ backend                                    its TCP connections
 =========================================  ====================================================
 does not respond                           continue
 lost, while its service has another one    are reset if the client's packets go unanswered
-absent: removed while its node is cut off  the same, for :data:`PATIENCE` seconds
+absent: removed while its node is cut off  the same, for :data:`MAX_ABSENCE` seconds
 returns after it was lost or absent        are challenged, and continue if the server knows them
 removed, without a route, or absent for    are reset
 too long
@@ -26,7 +26,7 @@ from typing import Final, NamedTuple, Protocol
 from agent.balancer.backends import LINGER, BackendTable, Target, address_of
 from swarm.util.ip import IPAddress
 
-PATIENCE: Final = LINGER - 10
+MAX_ABSENCE: Final = LINGER - 10
 """Seconds for which an absent backend keeps its connections.
 
 It is shorter than ``LINGER``, because their service must still exist to answer with a reset.

@@ -31,7 +31,7 @@ MAX_QUERIES: Final = 4096
 """Maximum number of concurrent forwarded queries on this node. Further queries wait."""
 HEDGE: Final = 0.4
 """Seconds without a reply after which the next upstream server is queried in parallel."""
-PATIENCE: Final = 4.0
+PREFERRED_TIMEOUT: Final = 4.0
 """Seconds to wait for a preferred upstream server before using a fallback server's reply."""
 DEADLINE: Final = 4.5
 """Overall timeout for a forwarded query, in seconds. Stub resolvers give up after five."""
@@ -142,7 +142,7 @@ class Forwarder:
                 if reply:
                     earlier = [server for server in earlier if not self._is_down(server)]
                     unasked.clear()
-                    seconds = min(seconds, PATIENCE)
+                    seconds = min(seconds, PREFERRED_TIMEOUT)
                 pending = {attempts[server] for server in earlier if not attempts[server].done()}
                 left = began + seconds - now()
                 if left <= 0 or not (pending or unasked):

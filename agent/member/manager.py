@@ -36,7 +36,7 @@ from swarm.identity.keystore import KeyStore, LockedError
 from swarm.net.sockets import check_unix_path
 from swarm.settings.label_values import is_on
 from swarm.util.backoff import Backoff
-from swarm.util.disk import PATIENCE, on_disk
+from swarm.util.disk import DISK_TIMEOUT, on_disk
 from swarm.util.ip import IPNetwork
 
 BACKOFF_BASE: Final = 0.2
@@ -201,7 +201,7 @@ class ManagerProcess:
 
     async def lock_checked(self) -> None:
         """Wait until ``locked`` is known after the start of :meth:`run`, unless the disk hangs."""
-        await wait_for(self._has_read_key, PATIENCE)
+        await wait_for(self._has_read_key, DISK_TIMEOUT)
 
     def unlock(self, key: str) -> None:
         """Start a locked manager with its unlock key (``SWMKEY-1-...``)."""

@@ -34,7 +34,7 @@ NOTICES_PER_LIST: Final = 10
 NOTICE_SECONDS: Final = 3600.0
 """How long a manager sends notices after its start. A forgotten copy must not send them forever."""
 
-PATIENCE: Final = 15.0
+SEARCH_DELAY: Final = 15.0
 """Seconds without a session before a node looks elsewhere. An election takes less."""
 
 VERIFY_INTERVAL: Final = 0.1
@@ -105,7 +105,7 @@ class RestoreWatcher:
 
     @property
     def _is_abandoned(self) -> bool:
-        return self._lost_at is not None and self._clock() - self._lost_at >= PATIENCE
+        return self._lost_at is not None and self._clock() - self._lost_at >= SEARCH_DELAY
 
     @property
     def advice(self) -> str:

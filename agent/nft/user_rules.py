@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from agent.nft.table import Elements, Table, replace_commands
 from swarm.errors import HostError
 from swarm.linux.nftables import LibraryCrashError, Nftables, NftablesError
-from swarm.util.disk import PATIENCE, DiskQueue
+from swarm.util.disk import DISK_TIMEOUT, DiskQueue
 from swarm.util.files import replace_file
 
 _OBJECT: Final = re.compile(
@@ -87,7 +87,7 @@ class UserRules:
         self._writes[path] = script, write
         if not is_stalled:  # A hanging disk delays the data plane only once.
             with contextlib.suppress(TimeoutError):
-                write.result(PATIENCE)
+                write.result(DISK_TIMEOUT)
 
     def _path(self, name: str) -> Path | None:
         if self._directory is None:

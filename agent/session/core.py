@@ -58,7 +58,7 @@ from swarm.timing import (
     PROBE_PERIODS,
 )
 
-PATIENCE = 4
+LATENCY_FACTOR = 4
 """A registration gets this many times as long as the slowest recent answer took."""
 
 LATENCY_MEMORY = 0.5
@@ -283,7 +283,7 @@ class SessionCore:
     @property
     def answer_timeout(self) -> float:
         """How long to wait for the manager's answer, judging by the recent ones, in seconds."""
-        return min(max(ANSWER_TIMEOUT, PATIENCE * self._latency), MAX_ANSWER_TIMEOUT)
+        return min(max(ANSWER_TIMEOUT, LATENCY_FACTOR * self._latency), MAX_ANSWER_TIMEOUT)
 
     def on_delay(self, seconds: float) -> None:
         """Give a registration more time, because this process ran ``seconds`` late.

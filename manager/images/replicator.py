@@ -31,7 +31,7 @@ from swarm.util.backoff import Backoff
 SYNC_SECONDS: Final = (2.0, 60.0)
 """First and final interval between synchronizations. It doubles after the manager's start."""
 
-COPY_PATIENCE_SECONDS: Final = 5.0
+COPY_GIVE_UP_SECONDS: Final = 5.0
 """How long a copy waits for a source. It blocks other copies, and is repeated later anyway."""
 
 log = structlog.get_logger(__name__)
@@ -135,7 +135,7 @@ class Replicator:
             self.storage.blobs,
             preferred=self._peers().get(source_id, ""),
         )
-        download.patience = COPY_PATIENCE_SECONDS
+        download.patience = COPY_GIVE_UP_SECONDS
         async with self._copying, self.storage.writing():
             if not await self.storage.has(offered.reference):
                 await self.storage.add(await download.fetch(progress))

@@ -76,7 +76,7 @@ CLEANUP_SECONDS: Final = 3600.0
 """Interval between purges of removed nodes' expired certificates, in seconds."""
 
 ISSUE_SECONDS: Final = 10.0
-PATIENCE_SECONDS: Final = 3.0
+LOG_REPORT_SECONDS: Final = 3.0
 """Seconds to wait for the replicated log before reporting the cause of the delay to the agent."""
 
 log = structlog.get_logger(__name__)
@@ -183,7 +183,7 @@ class Manager:
         """Wait until the replicated log is ready, reporting the reason for any long delay."""
         while True:
             try:
-                async with asyncio.timeout(PATIENCE_SECONDS):
+                async with asyncio.timeout(LOG_REPORT_SECONDS):
                     return await replication.ready()
             except TimeoutError:
                 self._notifier.status(self._leader.outage)

@@ -35,7 +35,7 @@ CALL_SECONDS: Final = 10.0
 STALL_SECONDS: Final = 30.0
 """Time without a message after which a stream is abandoned."""
 
-PATIENCE_SECONDS: Final = 60.0
+GIVE_UP_SECONDS: Final = 60.0
 """How long a download keeps trying while no manager delivers anything."""
 
 RETRY_SECONDS: Final = (0.25, 4.0)
@@ -91,7 +91,7 @@ class Download:
     ) -> None:
         self.reference = reference
         self.blobs = blobs
-        self.patience = PATIENCE_SECONDS
+        self.patience = GIVE_UP_SECONDS
         self._dialer = dialer
         self._sources = sources
         self._preferred = preferred

@@ -16,7 +16,7 @@ from typing import Final
 
 import structlog
 
-from swarm.util.disk import PATIENCE
+from swarm.util.disk import DISK_TIMEOUT
 
 MAX_BACKLOG: Final = 4 << 20
 """Maximum number of bytes that wait to be written. Further messages are counted and dropped."""
@@ -63,7 +63,7 @@ class BackgroundStream(io.TextIOBase):
             with contextlib.suppress(OSError):
                 del self._backlog[: os.write(self._descriptor, self._backlog)]
 
-    def drain(self, seconds: float = PATIENCE) -> None:
+    def drain(self, seconds: float = DISK_TIMEOUT) -> None:
         """Wait up to ``seconds`` until everything has been written."""
         with self._changed:
             self._changed.wait_for(lambda: not self._backlog, seconds)

@@ -24,7 +24,7 @@ from swarm.errors import HostError
 SHARED_THREADS: Final = 32
 """Maximum number of calls of :func:`on_disk` that run at once."""
 
-PATIENCE: Final = 2.0
+DISK_TIMEOUT: Final = 2.0
 """How long work that can do without the disk waits for it, in seconds."""
 
 P = ParamSpec("P")
@@ -52,9 +52,9 @@ class DiskQueue(Executor):
         return await loop.run_in_executor(self, partial(call, *args, **kwargs))
 
     async def read(self, call: Callable[[], T], fallback: T) -> T:
-        """Return the result of a call, or ``fallback`` if it takes longer than ``PATIENCE``."""
+        """Return the result of a call, or ``fallback`` if it takes longer than ``DISK_TIMEOUT``."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(DISK_TIMEOUT):
                 return await self.run(call)
         return fallback
 
@@ -70,7 +70,7 @@ class DiskQueue(Executor):
             asyncio.get_running_loop().run_in_executor(self, self._save, subject)
 
     async def flush(self) -> None:
-        """Give the calls in a queue with one thread up to ``PATIENCE`` to finish."""
+        """Give the calls in a queue with one thread up to ``DISK_TIMEOUT`` to finish."""
         await self.read(lambda: None, None)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:

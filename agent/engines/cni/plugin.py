@@ -10,7 +10,7 @@ import sys
 import time
 
 SOCKET = "/run/swarm/cni.sock"
-PATIENCE = 15
+RESTART_TIMEOUT = 15
 """Seconds to keep retrying while the daemon restarts."""
 TIMEOUT = 60
 """Seconds to wait for the daemon's response. Allocating an address can take 25 seconds."""
@@ -29,7 +29,7 @@ def main() -> int:
     fields += [f"{number}={word}" for number, word in enumerate(sys.argv[1:], 1)]
     request = b"\0".join([*map(os.fsencode, fields), b"", sys.stdin.buffer.read()])
     is_status = os.environ.get("CNI_COMMAND") == "STATUS"
-    deadline = time.monotonic() + (0 if is_status else PATIENCE)
+    deadline = time.monotonic() + (0 if is_status else RESTART_TIMEOUT)
     while True:
         try:
             answer = ask(request)

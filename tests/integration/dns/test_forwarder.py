@@ -148,7 +148,7 @@ async def test_a_dead_server_is_not_waited_for_until_it_is_back(monkeypatch):
 
     async def miss(times):
         with monkeypatch.context() as patched:
-            patched.setattr(module, "PATIENCE", 0.005)
+            patched.setattr(module, "PREFERRED_TIMEOUT", 0.005)
             for _ in range(times):
                 reply = await forwarder.ask(QUERY, (one.upstream, two.upstream), tcp=False)
                 assert address(reply) == "192.0.2.2"

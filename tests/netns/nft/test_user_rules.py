@@ -29,7 +29,7 @@ def nft(netns):
 
 @pytest.fixture
 def start(nft, tmp_path, monkeypatch):
-    monkeypatch.setattr(user_rules, "PATIENCE", 120)
+    monkeypatch.setattr(user_rules, "DISK_TIMEOUT", 120)
 
     def start():
         writer = TableWriter(lambda _, step: step(nft), tmp_path)
@@ -90,7 +90,7 @@ def test_no_port_opens_without_the_rules(nft, writer, start, tmp_path, spoil):
 
 def test_a_hanging_disk_neither_stalls_the_check_nor_loses_new_rules(nft, writer, monkeypatch):
     recovery = threading.Event()
-    monkeypatch.setattr(user_rules, "PATIENCE", 0)
+    monkeypatch.setattr(user_rules, "DISK_TIMEOUT", 0)
     monkeypatch.setattr(user_rules, "replace_file", lambda *_, **__: recovery.wait())
     try:
         for port in (83, 84):

@@ -145,7 +145,7 @@ def balancer_restart(network_id: str, patience: float) -> None:
     """Replace the balancer with one that knows no backends, and waits less for absent ones."""
     from agent.balancer import balancer
 
-    balancer.PATIENCE = patience
+    balancer.MAX_ABSENCE = patience
     planes[-1].loop.call_soon_threadsafe(_balancer_tasks[-1].cancel)
     balancer_start()
     balance("add_network", network_id, ())

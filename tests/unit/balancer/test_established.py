@@ -10,7 +10,7 @@ import pytest
 
 from agent.balancer.backends import LINGER, SILENT, UNREACHABLE, Backend, BackendTable
 from agent.balancer.connections import CHALLENGE_DELAYS
-from agent.balancer.established import PATIENCE, Verdict, judge
+from agent.balancer.established import MAX_ABSENCE, Verdict, judge
 
 FAR = Backend(frontend=ip_address("10.0.1.200"), target=ip_address("10.0.1.12"))
 NEAR = replace(FAR, target=ip_address("10.0.1.11"))
@@ -29,7 +29,7 @@ class Service:
         routes = SimpleNamespace(
             is_routed=lambda _: self.route is not None, is_cut_off=lambda _: self.route == "cut off"
         )
-        self.verdict = judge(self.verdict, self.backends, routes, now, PATIENCE)
+        self.verdict = judge(self.verdict, self.backends, routes, now, MAX_ABSENCE)
         self.backends.removed.clear()
         names = ("absent", "lost", "returned", "ended")
         return {name for name in names if FAR.target in getattr(self.verdict, name)}
@@ -58,10 +58,10 @@ def test_an_absent_backend_is_given_up_while_its_service_can_still_reset_clients
     service.backends.remove("far", 0)
     assert service.judge() == {"absent", "lost"}
     service.route = "working"  # Gossip may restore the route before the name.
-    assert service.judge(PATIENCE - 1) == {"absent", "lost"}
-    assert service.judge(PATIENCE) == {"ended"}
-    assert service.judge(PATIENCE) == set()
-    assert PATIENCE + max(CHALLENGE_DELAYS) < LINGER
+    assert service.judge(MAX_ABSENCE - 1) == {"absent", "lost"}
+    assert service.judge(MAX_ABSENCE) == {"ended"}
+    assert service.judge(MAX_ABSENCE) == set()
+    assert MAX_ABSENCE + max(CHALLENGE_DELAYS) < LINGER
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
@@ -73,4 +73,4 @@ def test_clients_are_challenged_when_a_new_task_has_the_address(is_removed):
     service.backends.put("successor", FAR, 1)
     assert service.judge(1) == {"returned"}
     service.backends.remove("far", 2)
-    assert service.judge(2 * PATIENCE) == set()
+    assert service.judge(2 * MAX_ABSENCE) == set()

@@ -18,7 +18,7 @@ from unit.member.test_member import INFO
 
 from agent.member import restored_manager as module
 from agent.member.restore_notice import PREFIX, sign_notice
-from agent.member.restored_manager import MAX_NOTICE, PATIENCE, VERIFY_INTERVAL, RestoreWatcher
+from agent.member.restored_manager import MAX_NOTICE, SEARCH_DELAY, VERIFY_INTERVAL, RestoreWatcher
 from agent.session.events import SessionLost, SessionOpened
 from swarm.errors import UnavailableError
 from swarm.identity.authority import new_key_and_csr, new_root
@@ -44,7 +44,7 @@ NOTICE = sign_notice(ADDRESS, MANAGER)
 class Node:
     """A node that has had no session for ``waited`` seconds."""
 
-    def __init__(self, waited=PATIENCE, *, manager=False):
+    def __init__(self, waited=SEARCH_DELAY, *, manager=False):
         self.now, self.tried = 0.0, []
         self.watcher = RestoreWatcher(
             replace(INFO, manager=manager),
@@ -95,9 +95,9 @@ def test_a_restored_copy_attracts_no_node_of_a_working_swarm():
     node = Node()
     node.connect()
     node.watcher.receive(NOTICE)
-    node.now += 10 * PATIENCE
+    node.now += 10 * SEARCH_DELAY
     node.lose()  # as during an election
-    node.now += PATIENCE - 1
+    node.now += SEARCH_DELAY - 1
     node.watcher.receive(NOTICE)
     assert (node.tried, node.watcher.advice) == ([], "")
 

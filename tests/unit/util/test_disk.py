@@ -57,7 +57,7 @@ async def test_errors_reach_the_caller_or_the_log():
 
 
 async def test_reads_that_time_out_do_not_pile_up(recovery, monkeypatch):
-    monkeypatch.setattr(disk, "PATIENCE", 0.001)
+    monkeypatch.setattr(disk, "DISK_TIMEOUT", 0.001)
     queue, reads = DiskQueue(), []
     queue.save("first", recovery.wait)
     for _ in range(10):
