@@ -14,6 +14,7 @@ from typing import Final
 import structlog
 
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.docker.file_targets import file_path, mount_paths
 from swarm.docker.network_options import SERIAL_OPTION, is_overlay_option
 from swarmctl.label_warnings import (
     ignored_container_labels,
@@ -65,9 +66,13 @@ def _negative_values(task: specs_pb2.TaskSpec) -> Iterator[str]:
 
 def _hidden_files(task: specs_pb2.TaskSpec) -> Iterator[str]:
     container = task.container
+    mounted = mount_paths(container)
     for kind, references in (("secret", container.secrets), ("config", container.configs)):
         for target, count in Counter(reference.file.name for reference in references).items():
-            if target and count > 1:
+            path = file_path(kind, target)
+            if target and path in mounted:
+                yield f"a {kind} and a mount have the target {path[:80]!r}: only the mount is used"
+            elif target and count > 1:
                 yield f"{count} {kind}s have the target {target[:80]!r}: only the last one is used"
 
 

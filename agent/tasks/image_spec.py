@@ -18,6 +18,7 @@ from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import CPU_PERIOD
 from swarm.docker.convert import to_json
+from swarm.docker.file_targets import mount_paths
 from swarm.docker.task_templates import expand_container
 from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
 from swarm.model import NodeDescription, Platform, PortProtocol, PublishMode, Task
@@ -224,7 +225,10 @@ def _binds_and_mounts(
     """Return the engine's ``Binds`` and ``Mounts`` for a container's volumes and secrets."""
     binds = []
     secret_mounts = []
+    mounted = mount_paths(spec)
     for target, path in secrets.items():
+        if target in mounted:
+            continue  # The mount wins, as on Docker Swarm. The engine would refuse to have both.
         # Only a bind can request an SELinux label, but its syntax allows no colon.
         if ":" in target:
             secret_mounts.append(

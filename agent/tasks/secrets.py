@@ -14,19 +14,17 @@ import shutil
 import stat
 import threading
 from collections.abc import Callable, Collection, Iterator
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Final
 
 from agent.engines.userns import IdMap
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.docker.file_targets import file_path
 from swarm.docker.template import TemplateError
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError, UnimplementedError
 from swarm.linux import libc
 from swarm.linux.mounts import is_on_tmpfs
 from swarm.util.files import legacy_memory_dir, memory_dir, private_directory
-
-SECRETS: Final = PurePosixPath("/run/secrets")
-"""The directory in a container for secrets whose target is a relative path."""
 
 MAX_ID: Final = 2**32 - 2
 """The highest valid user or group ID."""
@@ -83,8 +81,7 @@ class TaskFiles:
                 gid = groups.on_host(_parse_owner(target.gid))
                 os.fchown(descriptor, uid, gid)
                 os.fchmod(descriptor, target.mode & 0o777)
-            base = SECRETS if kind == "secret" else PurePosixPath("/")
-            host_paths[str(base / target.name)] = path
+            host_paths[file_path(kind, target.name)] = path
         return host_paths
 
     def remove(self) -> None:

@@ -9,6 +9,7 @@ Start reading at ``client`` or ``convert``.
 - ``template`` implements Go templates, with ``template_functions``, ``template_costs``,
   ``go_format`` and ``go_literals``.
 - ``task_templates`` expands the templates in services, secrets and configs.
+- ``file_targets`` resolves the paths of secrets, configs and mounts in a container.
 - ``process`` reads dockerd's command line and configuration file.
 - ``jobs`` interprets zero values in job specs.
 - ``predefined`` defines the networks ``host`` and ``bridge``.

@@ -17,6 +17,7 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.model import Annotations, Driver, Endpoint, PortConfig, PublishMode, Task, TaskSpec
+from swarmctl.spec_warnings import service_warnings
 
 DOCKER, PODMAN = EngineVersion(api=(1, 51)), EngineVersion(api=(1, 41), podman=True)
 
@@ -57,6 +58,24 @@ def test_a_container_is_created_on_its_first_network() -> None:
     assert host["Binds"] == ["/memory/0:/run/secrets/key:ro,Z"]
     assert request["Labels"]["com.docker.swarm.task.id"] == "t1"
     assert not {"Memory", "CpuQuota", "PidsLimit"} & host.keys(), "the engine's defaults apply"
+
+
+@pytest.mark.parametrize(
+    ("target", "is_hidden"),
+    [("/run/secrets/key", True), ("//run/x/../secrets/key/", True), ("/run/secrets", False)],
+)
+def test_a_mount_hides_the_secret_at_its_path_with_a_warning(target, is_hidden) -> None:
+    spec = specs_pb2.ContainerSpec(
+        image="nginx",
+        secrets=[{"file": {"name": "key"}}],
+        mounts=[{"source": "/srv/key", "target": target}],
+    )
+    host = requested(spec)["HostConfig"]
+    assert [mount["Source"] for mount in host["Mounts"]] == ["/srv/key"]
+    assert (not host["Binds"]) is is_hidden
+    warning = "a secret and a mount have the target '/run/secrets/key': only the mount is used"
+    warnings = service_warnings(specs_pb2.ServiceSpec(task={"container": spec}))
+    assert warnings == ([warning] if is_hidden else [])
 
 
 def test_the_path_of_a_secret_may_have_a_colon() -> None:
