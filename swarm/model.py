@@ -398,6 +398,7 @@ class TaskStatus:
     port_status: PortStatus | None = None
     applied_by: str = ""
     applied_at: int | None = None
+    run_time: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -119,6 +119,7 @@ class ServiceTask:
         self.is_stray = Watched(task.status.state >= TaskState.COMPLETE)
         self._is_live = False
         self._has_listened = False
+        self._healthy_at: int | None = None  # On the monotonic clock, in nanoseconds.
         self._state = task.status.state  # The state that was last reported.
         self._changes = Changes()
         self._message, self._warnings = split_warnings(task.status.message)
@@ -418,6 +419,7 @@ class ServiceTask:
 
     async def _become_healthy(self) -> None:
         await first_of(self.container.healthy(), self._report_failing_checks())
+        self._healthy_at = time.monotonic_ns()
 
     async def _report_failing_checks(self) -> None:
         """Show in the status of a starting task why its health check fails, until cancelled."""
@@ -671,6 +673,15 @@ class ServiceTask:
         else:
             self._report(*outcome_of(observed))
 
+    def _run_time(self) -> int | None:
+        """Return for how many nanoseconds a task that has never listened has been healthy.
+
+        Such a task is reported as running late or never, so managers cannot measure this.
+        """
+        if self._healthy_at is None or not self._may_be_portless:
+            return None
+        return time.monotonic_ns() - self._healthy_at
+
     def _report(self, state: TaskState, err: str = "", *, has_container: bool = True) -> None:
         observed = self.container.observed if has_container else None
         container = container_status(observed) if state >= TaskState.STARTING else None
@@ -689,5 +700,6 @@ class ServiceTask:
             err=err,
             container=container,
             port_status=PortStatus(ports=tuple(dict.fromkeys(ports))) if ports else None,
+            run_time=self._run_time() if state is TaskState.COMPLETE else None,
         )
         self._session.report(self.task.id, status)

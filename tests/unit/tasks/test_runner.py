@@ -373,6 +373,22 @@ async def test_a_task_that_crashes_before_it_listens_never_runs(world, monkeypat
 PUBLISHED = Endpoint(ports=(PortConfig(target_port=80, published_port=8080),))
 
 
+@pytest.mark.parametrize(
+    ("exit_code", "endpoint", "is_timed"),
+    [(0, None, True), (1, None, False), (0, PUBLISHED, False)],
+)
+async def test_a_program_that_succeeds_without_listening_reports_its_run_time(
+    world, monkeypatch, exit_code, endpoint, is_timed
+):
+    polls = Polls(world, monkeypatch, listen=3600)
+    async with world.start():
+        world.assign(task(endpoint=endpoint))
+        await until(lambda: polls.count > 3)
+        world.runtime.end(ID, exit_code)
+        await world.reached("FAILED" if exit_code else "COMPLETE")
+    assert bool(world.session.log[-1].run_time) is is_timed
+
+
 async def test_a_slow_server_does_not_replace_one_that_serves(world, monkeypatch):
     polls = Polls(world, monkeypatch, listen=0, takeover=3600)
     async with world.start():
