@@ -173,10 +173,11 @@ def swarm(ctx: click.Context, host: str | None) -> None:
 
     \b
     To get started:
-      swarm init           # creates a cluster, and prints the join command
-      swarm deploy         # runs the Compose project in this directory
-      swarm migrate check  # if you run Docker Swarm today
-      swarm lab up         # a trial cluster on this machine
+      swarm init              # creates a cluster, and prints the join command
+      swarm docker-socket on  # lets plain docker commands manage it
+      swarm deploy            # runs the Compose project in this directory
+      swarm migrate check     # if you run Docker Swarm today
+      swarm lab up            # a trial cluster on this machine
     """  # noqa: D301
     ctx.obj = host
 

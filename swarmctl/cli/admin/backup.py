@@ -63,9 +63,9 @@ _PASSPHRASE_FILE: Final = option(
 def backup(client: Client, file: Path, passphrase_file: Any) -> None:
     """Write the state of the swarm to FILE, encrypted with a passphrase.
 
-    It contains networks, services, secrets, configs, tokens, keys and the root CA, but no volumes.
-    Everything keeps running. Run this on a manager, and 'swarm restore' on a new host if all
-    managers are lost.
+    It contains networks, services, secrets, configs, tokens, keys and the root CA, but no volumes
+    or images. Everything keeps running. Run this on a manager, and 'swarm restore' on a new host if
+    all managers are lost.
 
     \b
     Example:

@@ -15,7 +15,8 @@ from swarmctl.cli.api import Api
 from swarmctl.cli.printing.output import ListOptions
 
 FORMAT_HELP: Final = (
-    "Format output as 'table', 'json', 'table TEMPLATE' or with a Go template such as '{{.Name}}'"
+    "Format output as 'table', 'json', 'table TEMPLATE' or with a Go template;"
+    " 'json' shows the fields"
 )
 
 BOOLEANS: Final = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
