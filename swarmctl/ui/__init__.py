@@ -19,5 +19,5 @@ or server is removed. VRRP packets that reach other services than their sender's
 After checking the secret in the URL, the server redirects to a random path. Its cookie is limited
 to that path, so that browsers do not send it to servers on other ports of the same host. Over TLS,
 a browser gets read-only access whatever its certificate, because any site that the user visits
-could make it use the certificate.
+could make it use the certificate. ``docs/internals/limits.md`` lists the page's limits.
 """

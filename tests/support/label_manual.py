@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from swarm.settings.labels import SETTINGS, Place
+from swarm.settings.labels import LABELS, SETTINGS, Place
 from swarm.settings.policy import OUTBOUND
 
 PAGE = Path(__file__).parents[2] / "docs/reference/labels.md"
@@ -18,9 +18,6 @@ HEADINGS = {
 }
 RESTRICTIONS = {OUTBOUND: " (`swarm process run` only)"}
 """Restrictions on the last of a label's places."""
-INTERNAL = (
-    "Overswarm sets other `overswarm.*` keys itself. `overswarm.version` is a node's release."
-)
 
 
 def page():
@@ -35,7 +32,10 @@ def page():
             cells = (f"`{label.key}{label.suffix}`", label.values, meaning, label.change.value)
             lines.append(f"| {' | '.join(cells)} |")
         lines.append("")
-    lines.append(INTERNAL)
+    lines += ["## Set by Overswarm", "", "| Key | Where | Meaning |", "|---|---|---|"]
+    for label in (label for label in LABELS if label not in SETTINGS):
+        places = ", ".join(place.noun for place in label.places)
+        lines.append(f"| `{label.key}` | {places} | {label.meaning} |")
     return "\n".join(lines) + "\n"
 
 

@@ -26,6 +26,21 @@ def test_limits_are_those_of_the_code():
     assert documented == {name: pkgutil.resolve_name(name) for name in documented}
 
 
+def test_every_command_is_listed_with_its_subcommands():
+    page = (DOCS / "reference/commands.md").read_text()
+    documented = {
+        name: set(re.findall(r"`([\w-]+)`", below))
+        for name, below in re.findall(r"(?m)^\| `swarm ([\w-]+)` \|([^|]*)\|", page)
+    }
+    assert documented == {
+        name: {name for name, below in subcommands(command).items() if not below.hidden}
+        if isinstance(command, click.Group)
+        else set()
+        for name, command in subcommands(swarm).items()
+        if not command.hidden
+    }
+
+
 def test_every_setting_of_a_new_cluster_is_documented():
     page = (DOCS / "reference/configuration.md").read_text()
     options = [option.opts[0] for option in subcommands(swarm)["init"].params if not option.hidden]
