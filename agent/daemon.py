@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import structlog
 import uvloop
@@ -52,6 +52,7 @@ from agent.member.addressing import follow_host
 from agent.member.member import Member
 from agent.member.state import RunDirectory
 from agent.runtime.runtime import Runtime
+from agent.session.service import Session
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
 from swarm.errors import HostError, PreconditionError, SwarmError, first_error
 from swarm.net.sockets import split_target
@@ -61,6 +62,11 @@ from swarm.process.notify import Notifier
 from swarm.release import version
 from swarm.reports.problems import status_message
 
+_Serve: TypeAlias = Callable[
+    [config.Options, asyncio.Event, Callable[[], None], contextlib.AsyncExitStack],
+    Coroutine[Any, Any, None],
+]
+
 log = structlog.get_logger(component="daemon")
 
 
@@ -69,13 +75,13 @@ class DaemonParts:
     """Factories and functions for the daemon's components. The simulation passes models of them."""
 
     keeper: Callable[[Path], SocketKeeper] = SocketKeeper
-    dns: Callable[..., DnsService] = DnsService
-    runtime: Callable[..., Runtime] = Runtime
-    member: Callable[..., Member] = Member
-    api: Callable[..., ApiServer] = ApiServer
-    docker_socket: Callable[..., DockerSocket] = DockerSocket
+    dns: type[DnsService] = DnsService
+    runtime: type[Runtime] = Runtime
+    member: type[Member] = Member
+    api: type[ApiServer] = ApiServer
+    docker_socket: type[DockerSocket] = DockerSocket
     follow_host: Callable[[Member], Awaitable[None]] = follow_host
-    answer_queries: Callable[..., Coroutine[Any, Any, None]] = listen
+    answer_queries: Callable[[Answers, Session], Coroutine[Any, Any, None]] = listen
 
 
 DAEMON_PARTS: Final = DaemonParts()
@@ -243,7 +249,7 @@ async def _withdraw(
 
 async def _until_signalled(
     options: config.Options,
-    serve: Callable[..., Coroutine[Any, Any, None]] = serve,
+    serve: _Serve = serve,
     on_stop: Callable[[], None] = lambda: None,
 ) -> None:
     loop = asyncio.get_running_loop()

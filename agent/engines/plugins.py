@@ -69,8 +69,8 @@ class Plugins:
         problem: Callable[[], str],
         no_traffic: Callable[[], str] = str,
         *,
-        cni_server: Callable[..., CniServer] = CniServer,
-        cni_service: Callable[..., CniService] = CniService,
+        cni_server: type[CniServer] = CniServer,
+        cni_service: type[CniService] = CniService,
     ) -> None:
         self._run_dir = run_dir
         self._state_dir = state_dir

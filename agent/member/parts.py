@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from agent.config import Options
 from agent.dataplane import Dataplane
 from agent.dataplane.drivers.host_routes import routes_label
 from agent.engines.host import HostEngine
@@ -24,6 +25,7 @@ from agent.networks import NetworkService
 from agent.tasks.runner import TaskRunner
 from swarm.identity.certs import Credentials
 from swarm.net.dialer import TlsDialer
+from swarm.util.ip import IPNetwork
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,21 +35,21 @@ class MemberParts:
     The simulation passes models of them, and runs the rest of the agent unchanged.
     """
 
-    load_credentials: Callable[..., Awaitable[Credentials]] = load_credentials
-    dialer: Callable[..., TlsDialer] = TlsDialer
-    manager: Callable[..., ManagerProcess] = ManagerProcess
-    manager_client: Callable[..., ManagerClient] = ManagerClient
-    restore_watcher: Callable[..., RestoreWatcher] = RestoreWatcher
-    gossip: Callable[..., Gossip] = Gossip
+    load_credentials: Callable[[Options, bytes], Awaitable[Credentials]] = load_credentials
+    dialer: type[TlsDialer] = TlsDialer
+    manager: type[ManagerProcess] = ManagerProcess
+    manager_client: type[ManagerClient] = ManagerClient
+    restore_watcher: type[RestoreWatcher] = RestoreWatcher
+    gossip: type[Gossip] = Gossip
     order_listener: Callable[[Path], OrderListener] = OrderListener
-    dataplane: Callable[..., Dataplane] = Dataplane
-    networks: Callable[..., NetworkService] = NetworkService
-    flows: Callable[..., FlowRecorder] = FlowRecorder
+    dataplane: type[Dataplane] = Dataplane
+    networks: type[NetworkService] = NetworkService
+    flows: type[FlowRecorder] = FlowRecorder
     engine: Callable[[Path | None], HostEngine] = HostEngine
-    plugins: Callable[..., Plugins] = Plugins
-    task_runner: Callable[..., TaskRunner] = TaskRunner
+    plugins: type[Plugins] = Plugins
+    task_runner: type[TaskRunner] = TaskRunner
     require_namespaces: Callable[[], None] = privileges.require_namespaces
-    routes_label: Callable[..., str] = routes_label
+    routes_label: Callable[[Iterable[IPNetwork]], str] = routes_label
     host_stays_up: Callable[[], bool] = host_stays_up
 
 

@@ -156,7 +156,7 @@ class RunningMember:
         self._changes = changes
         self._address_problem = address_problem
         self._crash_problem = crash_problem
-        self._routes = parts.routes_label()
+        self._routes = parts.routes_label(())
         self._engine = EngineWatcher(plugins.engine, self._state_dir)
         self._devices = DeviceWatcher(settings)
         saved = self._run_dir.load_session()
@@ -194,7 +194,7 @@ class RunningMember:
             credentials,
             dialer=self._dialer,
             managers=lambda: self.session.managers,
-            load=lambda: parts.load_credentials(settings),
+            load=lambda: parts.load_credentials(settings, b""),
             install=install,
             changed=self.session.update_description,
             rng=rng,

@@ -7,7 +7,7 @@
 - ``log`` opens the log, and ``log_migration`` moves it between Raft and etcd; ``raft_state``,
   ``raft_links`` and ``learners`` are only for Raft;
 - ``leadership`` runs the duties of the leader: the dispatcher, the scheduler, ``key_rotation``,
-  ``roles``, ``task_reaper`` and the rotation of the root CA. They are listed in ``Manager._serve``;
+  ``roles``, ``task_reaper`` and the rotation of the root CA. See ``Manager._leader_duties``;
 - ``watchdog`` makes a leader hand over if its duties make no progress;
 - ``autolock`` encrypts the manager's files;
 - ``gc_tuning`` keeps Python's garbage collector from delaying Raft.

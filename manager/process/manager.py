@@ -13,11 +13,12 @@ import secrets
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import grpc.aio
 import structlog
 
+from manager.ca.own_certificate import OwnCertificate
 from manager.clock import Clock, utc
 from manager.cluster.changes import ChangeFeed
 from manager.cluster.cluster import forget_expired_certificates
@@ -54,7 +55,8 @@ from manager.rpc.images import Images, ImageTransfer
 from manager.rpc.leader import LeaderTracker
 from manager.rpc.one_off import OneOffJobs
 from manager.rpc.requests import StoreClient
-from manager.rpc.server import MANAGERS, MEMBERS, PUBLIC, RpcServer, serve
+from manager.rpc.server import MANAGERS, MEMBERS, PUBLIC, RpcServer, RpcService, serve
+from manager.rpc.services import manager_services
 from manager.store import Change
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc
 from swarm.contract import BACKUP, CERTIFICATES, IMAGES, RAFT
@@ -80,6 +82,17 @@ LOG_REPORT_SECONDS: Final = 3.0
 """Seconds to wait for the replicated log before reporting the cause of the delay to the agent."""
 
 log = structlog.get_logger(__name__)
+
+
+class _Api(NamedTuple):
+    """The manager's gRPC services, and the components behind them that need a background task."""
+
+    services: tuple[RpcService, ...]
+    dispatcher: Dispatcher
+    forwarder: Forwarder
+    replicator: Replicator
+    one_off_jobs: OneOffJobs
+    watchdog: Watchdog
 
 
 class Manager:
@@ -239,9 +252,7 @@ class Manager:
 
     async def _serve(self, opened: OpenedLog) -> None:
         """Serve the API and run the manager's background tasks."""
-        components = self._components
-        sockets = self._sockets
-        replication = opened.log
+        components, replication = self._components, opened.log
         identity = Identity(
             node_id=opened.identity.node_id,
             cluster_id=opened.identity.cluster_id,
@@ -250,26 +261,66 @@ class Manager:
         autolock = self._autolock = components.autolock(
             self.store, replication, self._keystore, key=self._unlock_key
         )
+        certificate = await self._open_certificate(identity)
+        credentials = await certificate.load()
+        trusting = certificate.with_trusted_roots(credentials)
+        self._dialer.reload(trusting)
+        await autolock.try_apply()
+
+        api = await self._build_api(opened, identity, credentials.root_pem, autolock)
+        listener = self._listener(
+            directory=self._sockets.directory, credentials=trusting, listen=[self.config.listen]
+        )
+        listener.on_busy = api.dispatcher.postpone
+        listener.bind()
+
+        def apply_credentials(credentials: Credentials) -> None:
+            listener.reload(credentials)
+            self._dialer.reload(credentials)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._raise_fatal())
+            group.create_task(autolock.run())
+            group.create_task(self._update_listener(listener))
+            self._start_background_tasks(group, opened, api)
+            await self._start_servers(group, opened, identity, api)
+            group.create_task(listener.run())
+            group.create_task(
+                components.report_address(replication, self.config.advertise_addr, self._dialer)
+            )
+            group.create_task(certificate.run(credentials, apply_credentials))
+            try:
+                await self._wait_until_ready(api.dispatcher)
+                self.started.set()
+                log.info("manager.started", node=identity.node_id, cluster=identity.cluster_id)
+                self._notifier.ready(f"serving on {self.config.listen_addr}")
+                await asyncio.get_running_loop().create_future()
+            finally:
+                if not self._log_moves:
+                    await replication.stop_gracefully()  # the port must still accept votes
+
+    async def _open_certificate(self, identity: Identity) -> OwnCertificate:
+        """Return this manager's certificate. A new or restored swarm first has to issue it."""
         if self.config.mode is Mode.INIT and not len(self.store.view.clusters):
             root = new_root(utc(self.clock.wall()))
             await self._enter_swarm(identity, partial(create_swarm, root=root))
         elif self.config.mode is Mode.RESTORE and await on_disk(self._backup.exists):
             await self._enter_swarm(identity, enter_restored_swarm)
             await on_disk(self._backup.unlink)
-        certificate = components.certificate(
+        return self._components.certificate(
             store=self.store,
             clock=self.clock,
             keystore=self._keystore,
             identity=identity,
             rng=self._rng,
-            unlock_key=lambda: autolock.key,
+            unlock_key=lambda: self.unlock_key,
             issue=self._issue_certificate,
         )
-        credentials = await certificate.load()
-        trusting = certificate.with_trusted_roots(credentials)
-        self._dialer.reload(trusting)
-        await autolock.try_apply()
 
+    async def _build_api(
+        self, opened: OpenedLog, identity: Identity, root_pem: bytes, autolock: Autolock
+    ) -> _Api:
+        components, replication = self._components, opened.log
         client = StoreClient(store=self.store, read_barrier=replication.read_barrier)
         watchdog = Watchdog(self.store.progress, replication)
         diagnostics = components.diagnostics(client, watchdog.stalled)
@@ -281,21 +332,16 @@ class Manager:
             components.ask_keeper,
         )
         forwarder = Forwarder(self._leader, self._dialer, dispatcher.return_pause)
-        listener = self._listener(
-            directory=sockets.directory,
-            credentials=trusting,
-            listen=[self.config.listen],
-        )
         replicator = await self._open_images(identity)
         one_off_jobs = OneOffJobs(client, diagnostics)
-        services = components.services(
+        services = manager_services(
             client,
             replication=replication,
             raft=opened.receiver,
             dispatcher=dispatcher,
             diagnostics=diagnostics,
             clock=self.clock,
-            root=credentials.root_pem,
+            root=root_pem,
             managers=self.managers,
             has_leader=lambda: self._leader.current is not None,
             check_health=partial(check_health, self._dialer),
@@ -306,19 +352,57 @@ class Manager:
             image_transfer=ImageTransfer(client, replicator),
             one_off_jobs=one_off_jobs,
         )
-        follower = components.log_follower(
+        replication.on_status(lambda _: dispatcher.managers_changed())
+        services = components.select_services(services)
+        return _Api(services, dispatcher, forwarder, replicator, one_off_jobs, watchdog)
+
+    def _leader_duties(self, opened: OpenedLog, api: _Api) -> tuple[Duty, ...]:
+        """Return the tasks that run only while this manager is the leader."""
+        components = self._components
+        period = self.config.key_rotation_ns / SECOND
+        scheduler = components.scheduler(self.store, self.clock)
+        return (
+            api.dispatcher.run,
+            partial(components.rotate_keys, self.store, self._key_age, period),
+            self._forget_expired_certificates,
+            *opened.duties,
+            partial(apply_roles, self.store, opened.log, partial(evacuate, api.replicator)),
+            TaskReaper(self.store, self.clock).run,
+            api.one_off_jobs.run,
+            partial(components.reconcile_root_ca, self.store, self.clock),
+            partial(self.store.progress.watch, Part.SCHEDULER, scheduler.run),
+            api.watchdog.run,
+        )
+
+    def _start_background_tasks(
+        self, group: asyncio.TaskGroup, opened: OpenedLog, api: _Api
+    ) -> None:
+        follower = self._components.log_follower(
             self._log_dir,
             self.store,
-            replication,
+            opened.log,
             opened.identity,
-            lambda: autolock.key,
+            lambda: self.unlock_key,
             alone=self.config.force_new_cluster,
         )
-        listener.on_busy = dispatcher.postpone
-        listener.bind()
+        duties = self._leader_duties(opened, api)
+        group.create_task(self._components.record_key_age(self.store, self._key_age))
+        group.create_task(self._follow_snapshot_interval())
+        group.create_task(follower.follow())
+        group.create_task(follower.search(self._dialer))
+        group.create_task(run_while_leading(self._leader, opened.log.read_barrier, duties))
+        group.create_task(api.forwarder.run())
+        group.create_task(api.replicator.run())
+
+    async def _start_servers(
+        self, group: asyncio.TaskGroup, opened: OpenedLog, identity: Identity, api: _Api
+    ) -> None:
+        """Start Raft's receiver and a gRPC server for each kind of client."""
+        sockets = self._sockets
         local = PeerIdentity(address=self.config.advertise_addr, identity=identity)
         remotely = authorize_by_certificate(self.store, identity.cluster_id, sockets.identify)
-        servers = []
+        if opened.receiver is not None:
+            group.create_task(opened.receiver.run(sockets.path(Server.RAFT), remotely))
         for socket, authorize, limits in (
             (sockets.control, authorize_locally(local), MANAGERS),
             (sockets.path(Server.MANAGERS), remotely, MANAGERS),
@@ -328,65 +412,14 @@ class Manager:
             rpc = RpcServer(
                 authorize=authorize,
                 on_fatal=self._fail,
-                forwarder=forwarder,
-                pacer=dispatcher.pacer,
+                forwarder=api.forwarder,
+                pacer=api.dispatcher.pacer,
             )
-            servers.append(rpc.build(services, limits, partial(sockets.create_server, socket)))
-
-        def apply_credentials(credentials: Credentials) -> None:
-            listener.reload(credentials)
-            self._dialer.reload(credentials)
-
-        replication.on_status(lambda _: dispatcher.managers_changed())
-        period = self.config.key_rotation_ns / SECOND
-        scheduler = components.scheduler(self.store, self.clock)
-        leader_duties: tuple[Duty, ...] = (
-            dispatcher.run,
-            partial(components.rotate_keys, self.store, self._key_age, period),
-            self._forget_expired_certificates,
-            *opened.duties,
-            partial(apply_roles, self.store, replication, partial(evacuate, replicator)),
-            TaskReaper(self.store, self.clock).run,
-            one_off_jobs.run,
-            partial(components.reconcile_root_ca, self.store, self.clock),
-            partial(self.store.progress.watch, Part.SCHEDULER, scheduler.run),
-            watchdog.run,
-        )
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._raise_fatal())
-            if opened.receiver is not None:
-                path = sockets.path(Server.RAFT)
-                group.create_task(opened.receiver.run(path, remotely))
-            group.create_task(components.record_key_age(self.store, self._key_age))
-            group.create_task(autolock.run())
-            group.create_task(self._update_listener(listener))
-            group.create_task(self._follow_snapshot_interval())
-            group.create_task(follower.follow())
-            group.create_task(follower.search(self._dialer))
-            group.create_task(
-                run_while_leading(self._leader, replication.read_barrier, leader_duties)
-            )
-            group.create_task(forwarder.run())
-            group.create_task(replicator.run())
-            for server in servers:
-                started = asyncio.Event()
-                group.create_task(serve(server, started))
-                await started.wait()
-            sockets.restrict_control()
-            group.create_task(listener.run())
-            group.create_task(
-                components.report_address(replication, self.config.advertise_addr, self._dialer)
-            )
-            group.create_task(certificate.run(credentials, apply_credentials))
-            try:
-                await self._wait_until_ready(dispatcher)
-                self.started.set()
-                log.info("manager.started", node=identity.node_id, cluster=identity.cluster_id)
-                self._notifier.ready(f"serving on {self.config.listen_addr}")
-                await asyncio.get_running_loop().create_future()
-            finally:
-                if not self._log_moves:
-                    await replication.stop_gracefully()  # the port must still accept votes
+            server = rpc.build(api.services, limits, partial(sockets.create_server, socket))
+            started = asyncio.Event()
+            group.create_task(serve(server, started))
+            await started.wait()
+        sockets.restrict_control()
 
     async def _open_images(self, identity: Identity) -> Replicator:
         await on_disk(self._images.load)

@@ -19,6 +19,7 @@ from agent.tasks import image, outage, task
 from manager.process import manager
 from manager.raft import node, thread
 from manager.rpc import access
+from manager.rpc.services import manager_services
 from swarm import contract
 
 _MANAGER_NAMES = {
@@ -26,7 +27,6 @@ _MANAGER_NAMES = {
     "dispatcher": "Dispatcher",
     "scheduler": "Scheduler",
     "diagnostics": "Diagnostics",
-    "services": "manager_services",
     "dialer": "TlsDialer",
     "log_opener": "LogOpener",
     "log_follower": "LogFollower",
@@ -97,6 +97,8 @@ class _Manager(manager.Manager):
     def __init__(self, *args, config, components, **options):
         replacements = dict(components)
         del replacements["ask_keeper"]
+        select = replacements.pop("select_services")
+        manager.manager_services = lambda *args, **named: select(manager_services(*args, **named))
         sockets = replacements.pop("sockets")()
         for name, value in replacements.items():
             setattr(manager, _MANAGER_NAMES.get(name, name), value)

@@ -17,7 +17,6 @@ from manager.raft import thread as thread_module
 from manager.raft.node import RaftNode
 from manager.raft.thread import RaftThread
 from manager.replication import LogIdentity
-from manager.rpc.services import manager_services
 from manager.scheduler import Scheduler
 from manager.store import Store
 from support.control_plane.hosts import Absent, Thread, kill
@@ -176,8 +175,8 @@ def _current():
     return asyncio.get_running_loop().host.manager
 
 
-def _services(*args, **options):
-    return [each for each in manager_services(*args, **options) if each.descriptor.name in SERVICES]
+def _select_services(services):
+    return [each for each in services if each.descriptor.name in SERVICES]
 
 
 def _dialer(**_):
@@ -215,7 +214,7 @@ _COMPONENTS = Components(
     dispatcher=_hanging(Dispatcher, "_store_expired", "dispatcher"),
     scheduler=_hanging(Scheduler, "_follow_clock", "scheduler"),
     ask_keeper=ask_keeper,
-    services=_services,
+    select_services=_select_services,
     dialer=_dialer,
     sockets=_Sockets,
     report_address=Absent.run,
