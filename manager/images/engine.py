@@ -15,6 +15,7 @@ from urllib.parse import urlencode
 
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, UnavailableError
 from swarm.images.blobs import CHUNK_BYTES
+from swarm.images.inspection import inspect_image
 from swarm.images.reference import architecture_of
 
 SILENCE_SECONDS: Final = 1800.0
@@ -74,8 +75,12 @@ class EngineExport:
         """Return the engine's description of an image, or raise NotFoundError."""
         if not _IMAGE.fullmatch(image) or ".." in image:
             raise InvalidArgumentError(f"{image[:256]!r} is not the name or ID of an image")
-        with self._get(f"/images/{image}/json", image) as response:
-            return json.load(response)
+
+        def get(path: str) -> Any:
+            with self._get(path, image) as response:
+                return json.load(response)
+
+        return inspect_image(get, image)
 
     def containerd(self) -> tuple[str, str] | None:
         """Return the socket and the namespace of the engine's containerd, if it tells them."""

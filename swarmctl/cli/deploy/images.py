@@ -13,6 +13,7 @@ from swarm.api.docker.swarmkit.types_pb2 import Platform
 from swarm.client import Client
 from swarm.docker.convert import Json
 from swarm.errors import NotFoundError, SwarmError
+from swarm.images.inspection import inspect_image
 from swarm.images.reference import Reference, is_swarm_image, parse
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.compose import Compose
@@ -278,10 +279,9 @@ class Images:
 
     def _inspect(self, image: str) -> Json | None:
         try:
-            details: Json = self.api.get(f"/images/{quote(image, '/:@')}/json")
+            return inspect_image(self.api.get, image)
         except NotFoundError:
             return None
-        return details
 
     def _push(self, key: str) -> PinnedImage | None:
         """Push a service's image from this node's engine once. Return None if that lacks it."""

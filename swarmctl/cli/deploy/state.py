@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 from typing import Final
-from urllib.parse import quote
 
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.docker.swarmkit.objects_pb2 import Config, Secret, Service
 from swarm.client import Client
 from swarm.docker.convert import Json
 from swarm.errors import NotFoundError, SwarmError
+from swarm.images.inspection import inspect_image
 from swarm.reports.facts import InventoryQuestion, Question
 from swarm.reports.rollout import RolloutReport
 from swarm.settings.policy import STACK_LABEL
@@ -94,7 +94,7 @@ def with_inventories(cluster: ClusterState, client: Client, project: Project) ->
 def has_health_check(api: Api, image: str) -> bool:
     """Return whether this node has an image, and that image has a health check."""
     try:
-        config = api.get(f"/images/{quote(image, '/:@')}/json").get("Config") or {}
+        config = inspect_image(api.get, image).get("Config") or {}
     except SwarmError:
         return False
     test: list[str] = (config.get("Healthcheck") or {}).get("Test") or ["NONE"]
