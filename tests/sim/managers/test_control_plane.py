@@ -118,7 +118,7 @@ def release_0_7(tmp_path_factory):
 
 
 _FIND_SEEDS = """
-from support.control_plane import compat, daemon_faults, scenario
+from support.control_plane import compat_0_7, daemon_faults, scenario
 
 def first_failure(course, rule):
     for seed in range(30):

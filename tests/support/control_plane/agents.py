@@ -114,6 +114,10 @@ class Agent:
         return self.gossip is not None and self.gossip.member.up
 
     @property
+    def has_session(self):
+        return bool(self._running and self._running.sessions)
+
+    @property
     def _running(self):
         return self.member and self.member.running
 

@@ -28,7 +28,7 @@ class Container:
         self.endpoints = {}
         self.status = "created"
         self.pid = self.exit_code = 0
-        self.is_signalled = False
+        self.is_signalled = self.is_unhealthy = False
         self.started_at = self.listens_at = self.ended_at = NEVER
         self.lock = asyncio.Lock()
         self.exit_noticed = asyncio.Event()
@@ -53,6 +53,10 @@ class Container:
         self.is_signalled = True
         delay = 1 if number == signal.SIGKILL else self._engine.shutdown_ms
         self._clock.after(delay, lambda: self.end(128 + number))
+
+    def fail_health_check(self):
+        self.is_unhealthy = True
+        self._engine.health_changed(self)
 
     def end(self, exit_code):
         if self.is_alive:

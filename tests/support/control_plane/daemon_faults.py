@@ -1,6 +1,5 @@
 """Courses in which daemons stop and start, tasks exit, and kernels and engines misbehave."""
 
-from dataclasses import replace
 from functools import partial
 
 from support.control_plane import rules
@@ -28,7 +27,7 @@ def troubled_daemons(world):
 
 def task_ends_while_daemon_is_away(world):
     """The daemon returns to a task that has ended, and is slow to clean up after it."""
-    host = _busy_worker(world)
+    host = busy_worker(world)
     world.rng.choice((host.agent.kill, host.agent.shut_down))()
     world.run(1)
     _exit_task(world, host)
@@ -52,7 +51,7 @@ def task_ends_while_another_daemon_is_away(world):
 
 
 def task_is_replaced_while_daemon_is_away(world):
-    host = _busy_worker(world)
+    host = busy_worker(world)
     task = next(task for task in host.agent.serving() if task.slot)
     world.rng.choice((host.agent.kill, host.agent.shut_down))()
 
@@ -68,7 +67,7 @@ def task_is_replaced_while_daemon_is_away(world):
 def all_workers_lose_their_daemons(world):
     """No node can take a task over until the manager's node does, or a daemon returns."""
     workers = _excused_workers(world)
-    _set_availability(world, "n1", NodeAvailability.PAUSE)
+    world.set_availability("n1", NodeAvailability.PAUSE)
     for host in workers:
         host.engine.shutdown_ms = world.rng.choice((300, 60_000))
         world.rng.choice((_stop, _kill))(world, host.agent)
@@ -80,24 +79,16 @@ def all_workers_lose_their_daemons(world):
     if world.rng.random() < 0.5:
         workers[0].agent.start()
         world.run(world.rng.uniform(0, 45))
-    _set_availability(world, "n1", NodeAvailability.ACTIVE)
+    world.set_availability("n1", NodeAvailability.ACTIVE)
     world.run(world.rng.uniform(0, 15))
     _end_faults(world, workers)
 
 
-def _set_availability(world, node_id, availability):
-    def build(tx):
-        node = tx.nodes.require(node_id)
-        tx.update(replace(node, spec=replace(node.spec, availability=availability)))
-
-    world.transact(build)
-
-
 def task_exits_while_kernel_hangs(world):
     """The exit must be reported, the task replaced, and SIGTERM must end the daemon."""
-    host = _busy_worker(world)
+    host = busy_worker(world)
     _hang(world, host, "kernel", 600)
-    _require_replacements(world, host, rules.EXIT)
+    require_replacements(world, host, rules.EXIT)
     if world.rng.random() < 0.5:
         _stop(world, host.agent)
         world.require_within(rules.STOP, lambda: not host.agent.up, rules.ENDLESS_STOP, step=0.5)
@@ -105,31 +96,45 @@ def task_exits_while_kernel_hangs(world):
 
 
 def task_exits_while_networks_cannot_start(world):
-    host = _busy_worker(world)
-    _restart_on_broken_kernel(world, host)
-    _require_replacements(world, host, rules.EXIT_AT_START)
+    host = busy_worker(world)
+    restart_on_broken_kernel(world, host)
+    require_replacements(world, host, rules.EXIT_AT_START)
     assert world.view.nodes.require(host.name).status.state is NodeState.DISCONNECTED
-    _repair_kernel(world, host)
+    repair_kernel(world, host)
 
 
 def node_is_drained_while_networks_cannot_start(world):
-    host = _busy_worker(world)
-    _restart_on_broken_kernel(world, host)
+    host = busy_worker(world)
+    restart_on_broken_kernel(world, host)
     serving = host.agent.serving()
     world.run(world.rng.uniform(0, 60))
     assert host.agent.serving() == serving, rules.HEALTHY_STOPPED
-    _set_availability(world, host.name, NodeAvailability.DRAIN)
+    require_drain(world, host)
+    repair_kernel(world, host)
+
+
+def require_drain(world, host):
+    """Drain a node until its tasks have moved."""
+    modes = (service.spec.replicated for service in world.view.services)
+    replicas = sum(mode.replicas for mode in modes if mode)
+    world.rules.drained.add(host.name)
+    world.set_availability(host.name, NodeAvailability.DRAIN)
 
     def have_moved():
         slotted = [task for agent in world.agents for task in agent.serving() if task.slot]
-        return not host.agent.serving() and len(slotted) == len(world.hosts)
+        return not host.agent.serving() and len(slotted) == replicas
 
     world.require_within(rules.REPLACEMENT, have_moved, rules.ENDLESS_WAIT, step=0.5)
-    _set_availability(world, host.name, NodeAvailability.ACTIVE)
-    _repair_kernel(world, host)
+    world.set_availability(host.name, NodeAvailability.ACTIVE)
 
 
-def _restart_on_broken_kernel(world, host):
+def take_daemon_away(world, host):
+    world.rng.choice((_stop, _kill))(world, host.agent)
+    world.require_within(rules.STOP, lambda: not host.agent.up, rules.ENDLESS_STOP)
+    world.run(1)
+
+
+def restart_on_broken_kernel(world, host):
     """Start a new daemon. The kernel hangs in one of its first calls, or refuses them all."""
     _kill(world, host.agent)
     world.run(1)
@@ -142,19 +147,19 @@ def _restart_on_broken_kernel(world, host):
     host.agent.start()
 
 
-def _repair_kernel(world, host):
+def repair_kernel(world, host):
     _end_faults(world, [host])
     world.require_within(rules.RETRY, world.rules.all_ready, rules.ENDLESS_WAIT, step=0.5)
 
 
-def _require_replacements(world, host, seconds):
+def require_replacements(world, host, seconds):
     """Create tasks and let one exit on a host. It has ``seconds`` to report that exit."""
     world.create(world.hosts["n1"], "during", replicas=len(world.hosts), networks=[rules.NETWORK])
     world.run(world.rng.uniform(0, 20))
     task = _exit_task(world, host)
 
     def is_reported():
-        stored = world.view.tasks.get(task.id)
+        stored = task and world.view.tasks.get(task.id)
         return stored is None or stored.status.state > TaskState.RUNNING
 
     def all_replicas_run():
@@ -190,7 +195,7 @@ def _excused_workers(world):
     return workers
 
 
-def _busy_worker(world):
+def busy_worker(world):
     return world.rng.choice(_excused_workers(world))
 
 

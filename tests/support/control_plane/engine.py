@@ -24,6 +24,8 @@ from swarm.errors import SwarmError, UnavailableError
 DRIVER_RETRIES = (1, 2, 4, 8)
 """Seconds between dockerd's attempts to reach a driver that does not listen."""
 
+_CONFIG = {"Healthcheck": {"Test": ["CMD", "check"], "Retries": 3}}
+_UNHEALTHY = {"Status": "unhealthy", "FailingStreak": 3}
 _INFO = {
     "ServerVersion": "28.5.0",
     "DockerRootDir": "/var/lib/docker",
@@ -165,8 +167,14 @@ class Dockerd:
                 "StartedAt": _timestamp(container.started_at),
                 "FinishedAt": _timestamp(NEVER if is_running else container.ended_at),
             }
+            state["Health"] = _UNHEALTHY if container.is_unhealthy else {"Status": "healthy"}
             settings = {"Networks": dict(container.networks)}
-            return {"Id": container.id, "State": state, "Config": {}, "NetworkSettings": settings}
+            return {
+                "Id": container.id,
+                "State": state,
+                "Config": _CONFIG,
+                "NetworkSettings": settings,
+            }
 
     async def _start(self, container, _):
         async with container.lock:
@@ -205,6 +213,10 @@ class Dockerd:
             await container.exit_noticed.wait()
         self.containers.pop(container.id, None)
         self._log("container", "destroy", container.id)
+
+    def health_changed(self, container):
+        self.world.journal.info("UNHEALTHY", task=container.task.id)
+        self._log("container", "health_status: unhealthy", container.id)
 
     def process_ended(self, container):
         self.world.journal.info("PROCESS ENDS", task=container.task.id)

@@ -44,7 +44,8 @@ class Thread(VirtualLoop):
         if self._has_own_work:
             return super().run_in_executor(executor, func, *args)
         result = self.create_future()
-        self._clock.after(0, partial(self.run, _compute, result, partial(func, *args)))
+        work = partial(func, *args)
+        self.host.blocking.call(_name_of(work), partial(self.run, _compute, result, work))
         return result
 
     def add_signal_handler(self, number, handler):
@@ -85,6 +86,42 @@ class Thread(VirtualLoop):
     def call_exception_handler(self, context):
         if not self.is_dead:
             super().call_exception_handler(context)
+
+
+def _name_of(work):
+    """Return the name of the function that a call in another thread runs."""
+    while isinstance(work, partial):
+        is_wrapper = getattr(work.func, "__qualname__", "") == "Context.run"
+        work = work.args[0] if is_wrapper else work.func
+    return getattr(work, "__qualname__", "")
+
+
+class BlockingCalls:
+    """The calls that a host's processes make in other threads, such as reads of files.
+
+    Attributes:
+        called: the names of the functions that have been called.
+    """
+
+    def __init__(self, clock):
+        self.called = set()
+        self._clock = clock
+        self._hung = {}
+
+    def call(self, name, finish):
+        self.called.add(name)
+        if name in self._hung:
+            self._hung[name].append(finish)
+        else:
+            self._clock.after(0, finish)
+
+    def hang(self, name):
+        self._hung[name] = []
+
+    def heal(self):
+        for finish in itertools.chain(*self._hung.values()):
+            self._clock.after(0, finish)
+        self._hung.clear()
 
 
 def _compute(result, work):
@@ -243,6 +280,7 @@ class Host:
         self.unreachable = set()
         self.filtered = set()
         self.lost_time = 0
+        self.blocking = BlockingCalls(clock)
         self.threads = []
         self.connections = {}
         self.manager = self.agent = self.kernel = self.engine = None

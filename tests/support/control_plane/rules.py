@@ -41,6 +41,8 @@ CATCHING_UP = 3
 """From the start of a daemon until it avoids the other nodes' tasks that have ended meanwhile."""
 DETECTION = 30
 """From the exit of a daemon until gossip has told all nodes."""
+UNLISTING = 15
+"""From the end of a task on a node that does not gossip until the other nodes avoid it."""
 QUIET = 7
 """How long the endpoints are watched once they are right. No announcement is delayed so long."""
 MAX_ELECTIONS = 6
@@ -57,6 +59,8 @@ STOPPED_IN_VAIN = "a keeper stops a task that has no prepared replacement"
 SIGNALLED_TWICE = "a keeper signals a task that is already stopping"
 SERVES_TWICE = "a replica serves twice"
 UNREACHABLE = "a running task is unreachable, or an ended one is still in use"
+DEAD_BACKEND = "clients do not use exactly the replica that is left"
+UNHEALTHY = "an unhealthy task keeps serving"
 RETURNS = "a withdrawn task returns"
 HIDDEN_EXIT = "the exit of a task is not reported"
 STUCK_START = "a replica waits for a kernel that hangs"
@@ -69,6 +73,8 @@ class Rules:
     Attributes:
         excused: the nodes that may go down, because a fault has hit them or too many managers.
         reachable: the nodes whose hosts stay reachable, whatever happens to their daemons.
+        drained, removed: the nodes that the user has drained or removed.
+        scaled: the names of the services that the user has scaled.
         returns: describes each withdrawn task that has returned.
         tasks: the last version of every task that has existed, by ID.
     """
@@ -77,6 +83,7 @@ class Rules:
         self._world = world
         self.excused = set()
         self.reachable = set()
+        self.drained, self.removed, self.scaled = set(), set(), set()
         self.forbids_returns = False
         self.returns = []
         self.tasks = {}
@@ -113,7 +120,8 @@ class Rules:
             is_task
             and old.desired_state is new.status.state is TaskState.RUNNING < new.desired_state
         ):
-            self._require(new.node_id in self.excused, f"{HEALTHY_STOPPED}: {new.node_id}")
+            is_excused = new.node_id in self.excused or self._user_has_ended(new)
+            self._require(is_excused, f"{HEALTHY_STOPPED}: {new.node_id}")
             self._world.checker.counts["tasks replaced"] += 1
 
     def started(self, container):
@@ -132,17 +140,26 @@ class Rules:
                 )
 
     def may_run_twice(self, node_id):
-        """Return whether a node has been down while its host may have been out of reach."""
+        """Return whether a node was removed, or was down while it may have been out of reach."""
+        if node_id in self.removed:
+            return True
         return node_id in self._given_up and node_id not in self.reachable
 
+    def _user_has_ended(self, task):
+        is_scaled = task.service_annotations.name in self.scaled
+        is_surplus = is_scaled and task.desired_state is TaskState.REMOVE
+        return is_surplus or task.node_id in self.drained | self.removed
+
     def keeper_stops(self, container):
-        """Require a prepared replacement. No user here removes or scales a service."""
+        """Require a prepared replacement, unless the user has ended the task."""
         task = self.tasks[container.task.id]
         has_replacement = any(
             _slot_of(other) == _slot_of(task) and other.meta.created_at > task.meta.created_at
             for other in map(self.tasks.get, self._prepared)
         )
-        self._require(has_replacement, f"{STOPPED_IN_VAIN}: {task.id}")
+        self._require(
+            has_replacement or self._user_has_ended(task), f"{STOPPED_IN_VAIN}: {task.id}"
+        )
         self._require(not container.is_signalled, f"{SIGNALLED_TWICE}: {task.id}")
         self._world.checker.counts["tasks stopped by keepers"] += 1
 

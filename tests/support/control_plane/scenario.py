@@ -3,7 +3,7 @@
 import random
 from functools import partial
 
-from support.control_plane import daemon_faults, disks, faults, rules
+from support.control_plane import daemon_faults, disks, faults, rules, service_changes, start_faults
 from support.control_plane.rules import NETWORK
 from support.control_plane.world import simulated_world
 from swarm.model import TaskState
@@ -112,6 +112,7 @@ def stopped_daemon(world):
     host.agent.start()
 
 
+_WITH_ONE_MANAGER = daemon_faults.COURSES | start_faults.COURSES | service_changes.COURSES
 COURSES = {
     stopped_daemon: 5,
     one_fault: 24,
@@ -121,7 +122,7 @@ COURSES = {
     stuck_loop_of_leader: 1,
     stall_while_scheduling: 3,
     stuttering_follower: 3,
-    **daemon_faults.COURSES,
+    **_WITH_ONE_MANAGER,
 }
 """What can happen in a seed, with its weight."""
 
@@ -133,7 +134,7 @@ def simulate(seed, course=None):
     workers = 2 if managers == 1 else rng.choice((1, 1, 2))
     ticks = rng.choice((1, *[4] * 9))  # fewer heartbeats of Raft make a seed cheaper
     course = course or rng.choices(list(COURSES), COURSES.values())[0]
-    if course in daemon_faults.COURSES:
+    if course in _WITH_ONE_MANAGER:
         managers, workers = 1, rng.choice((2, 2, 3))
     with simulated_world(seed, managers=managers, workers=workers, heartbeat_ticks=ticks) as world:
         world.agents[-1].gossips_like_docker = rng.random() < 0.25

@@ -197,6 +197,13 @@ class World:
         task = leader.main.spawn(leader.product.store.transact(build))
         self.require_within(5, task.done, "a transaction hangs")
 
+    def set_availability(self, node_id, availability):
+        def build(tx):
+            node = tx.nodes.require(node_id)
+            tx.update(replace(node, spec=replace(node.spec, availability=availability)))
+
+        self.transact(build)
+
     def create(self, host, name, mode="replicated", replicas=1, *, networks=()):
         """Have a user on a manager's host create a service, and try again until that succeeds."""
         spec = make_spec(name, mode, replicas)
@@ -225,7 +232,7 @@ class World:
     def close(self):
         for manager in self.managers:
             manager.up, manager.core = False, None
-        kill(*(thread for host in self.hosts.values() for thread in host.threads))
+        kill(*(thread for host in self._by_address.values() for thread in host.threads))
 
 
 @cache

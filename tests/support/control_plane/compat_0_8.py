@@ -1,0 +1,18 @@
+"""Makes the source of 0.8.0 accept the constructor arguments that the simulation passes.
+
+Import this module before the simulation, in a process of its own.
+"""
+
+from manager.process import components
+from manager.process.manager import Components
+from manager.rpc.services import manager_services
+
+
+def _components(*, select_services, **others):
+    def services(*args, **options):
+        return select_services(manager_services(*args, **options))
+
+    return Components(services=services, **others)
+
+
+components.Components = _components
