@@ -121,7 +121,7 @@ class Hosts:
             self._prepare(_CLEAR, folder)
         self.roles = scenario.roles
         if not scenario.has("outside") and not (scenario.has("compose") and self.is_reference):
-            self._prepare(f"set -e\nLEADER={scenario.leader}\n{_FORM}", folder)
+            self.form(scenario.leader, folder)
         steps = scenario.steps
         outputs = [folder / f"{number}.out" for number in range(len(steps))]
         script = _exports(RECORDING="1" * recording, IPVS="1" * scenario.has("ipvs"))
@@ -140,6 +140,10 @@ class Hosts:
             (step, normal(path.read_text() if path.exists() else f"not run: {problem}", words))
             for step, path in zip(steps, outputs, strict=True)
         ]
+
+    def form(self, leader: str, folder: Path) -> None:
+        """Create a swarm on the host with the role ``leader``, and join the other roles to it."""
+        self._prepare(f"set -e\nLEADER={leader}\n{_FORM}", folder)
 
     def _prepare(self, script: str, folder: Path) -> None:
         status, output = self._bash(script, folder)
@@ -239,19 +243,28 @@ def hosts(count: int, *, docker: bool, remapped: bool = False) -> Iterator[Hosts
         lab.build(["m1"] if docker else names)  # a lab cannot be empty
         if docker:
             lab.kill("m1")
-        for name in names if docker else ():
-            lab.add_bare(name)
-        engines = {names[0]: DockerEngine(lab, names[0])} if remapped else start_engines(lab, names)
-        machines = Machines(lab, engines, docker=docker)
-        try:
-            for engine in engines.values():
-                if remapped:
-                    _start_remapped(engine)
-                engine.docker("tag", IMAGE, "busybox")
-            yield Hosts(lab, names, engines, machines, docker)
-        finally:
-            machines.end_stalls()
-            destroy_engines(engines.values())
+        with hosts_in(lab, names, docker=docker, remapped=remapped) as started:
+            yield started
+
+
+@contextlib.contextmanager
+def hosts_in(
+    lab: Lab, names: Sequence[str], *, docker: bool, remapped: bool = False
+) -> Iterator[Hosts]:
+    """Start engines on hosts of a lab. With ``docker``, first add them as bare hosts."""
+    for name in names if docker else ():
+        lab.add_bare(name)
+    engines = {names[0]: DockerEngine(lab, names[0])} if remapped else start_engines(lab, names)
+    machines = Machines(lab, engines, docker=docker)
+    try:
+        for engine in engines.values():
+            if remapped:
+                _start_remapped(engine)
+            engine.docker("tag", IMAGE, "busybox")
+        yield Hosts(lab, names, engines, machines, docker)
+    finally:
+        machines.end_stalls()
+        destroy_engines(engines.values())
 
 
 def _start_remapped(engine: DockerEngine) -> None:
