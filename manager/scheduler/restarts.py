@@ -24,7 +24,13 @@ An earlier failure doubles the delay.
 """
 
 MAX_RESTART_DELAY: Final = 60 * SECOND
-"""Upper limit of the exponential restart backoff, in nanoseconds."""
+"""Upper limit of the restart backoff for rejected tasks, in nanoseconds."""
+
+MAX_CRASH_DELAY: Final = 5 * SECOND
+"""Upper limit of the restart backoff for all other tasks, in nanoseconds.
+
+It is Docker's default delay, so an application returns soon after the database that it needs.
+"""
 
 MIN_RETRY_DELAY: Final = SECOND
 """Minimum restart delay after a task was rejected, in nanoseconds.
@@ -98,7 +104,11 @@ def after_restart(task: Task, state: SlotState, now: int) -> SlotState | None:
     failures = _quick_failures(task, state)
     delay = max(policy.delay, MIN_RETRY_DELAY if ended_unstarted(task) else 0)
     doublings = min(max(failures - 1, 0), 40)
-    doubled = min(delay << doublings, MAX_RESTART_DELAY)
+    limit = MAX_RESTART_DELAY if task.status.state is TaskState.REJECTED else MAX_CRASH_DELAY
+    doubled = min(delay << doublings, limit)
+    if doubled == limit or not delay:
+        # Stop counting, or a single rejection after many crashes would get the longest delay.
+        failures = min(failures, state.quick_failures)
     return replace(
         state,
         start_at=delay_start(task, state) + max(policy.delay, doubled),

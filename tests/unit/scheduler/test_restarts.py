@@ -1,5 +1,7 @@
 """Restart policies, jobs and the task history."""
 
+from dataclasses import replace
+
 import pytest
 from support.managers.scheduling.queries import deploy, end, load, running, seconds_until, tasks
 
@@ -20,10 +22,23 @@ def restart_delay(world, state=TaskState.FAILED):
 
 
 def test_the_delay_doubles_after_quick_failures_and_is_reset_by_a_stable_run(world):
-    deploy(world, world.spec("web"))
-    assert [restart_delay(world) for _ in range(6)] == [5, 10, 20, 40, 60, 60]
+    deploy(world, world.spec("web", delay=1))
+    assert [restart_delay(world) for _ in range(5)] == [1, 2, 4, 5, 5]
     world.run(10)
-    assert restart_delay(world) == 5
+    assert restart_delay(world) == 1
+
+
+def test_only_rejections_make_the_default_delay_grow(world):
+    deploy(world, world.spec("web"))
+    assert [restart_delay(world) for _ in range(6)] == [5] * 6
+    world.revisions[0] = replace(world.revisions[0], behaviour="rejected")
+    end(world, running(world)[0])
+    world.run(1)
+    delays = []
+    for _ in range(6):
+        last = tasks(world)[-1].id
+        delays.append(seconds_until(world, lambda last=last: tasks(world)[-1].id != last))
+    assert delays == pytest.approx([4 + 5, 10, 20, 40, 60, 60], abs=0.5)
 
 
 @pytest.mark.parametrize("mode", ["replicated", "global", "job", "global job"])
@@ -33,7 +48,7 @@ def test_the_delay_doubles_after_quick_failures_and_is_reset_by_a_stable_run(wor
         ({"behaviour": "rejected"}, 3),
         ({"behaviour": "rejected", "delay": 0}, 5),
         ({"behaviour": "rejected", "attempts": 100}, 6),
-        ({"behaviour": "fails unstarted"}, 4),
+        ({"behaviour": "fails unstarted"}, 6),
         ({"behaviour": "dropped"}, 6),
     ],
 )
