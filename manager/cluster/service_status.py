@@ -10,7 +10,8 @@ from typing import NamedTuple
 from manager.cluster.tasks import is_active, is_current, is_live, is_on_down_node, may_be_running
 from manager.store import View
 from swarm.docker.jobs import job_size
-from swarm.model import Task, TaskState
+from swarm.model import NodeAvailability, NodeState, Task, TaskState
+from swarm.scheduler.constraints import satisfies
 
 
 class TaskCounts(NamedTuple):
@@ -22,9 +23,22 @@ class TaskCounts(NamedTuple):
 
 
 def is_up_to_date(view: View, task: Task) -> bool:
-    """Return whether a task matches the spec of its service."""
+    """Return whether a task matches the spec of its service, and clients should count it.
+
+    For a global service, the docker command waits for every node that has such a task. Nodes on
+    which the service is not going to run are therefore left out.
+    """
     service = view.services.get(task.service_id)
-    return service is not None and is_current(service, task, view.nodes.get(task.node_id))
+    node = view.nodes.get(task.node_id)
+    if service is None or not is_current(service, task, node):
+        return False
+    if service.spec.global_ is None or not task.node_id:
+        return True
+    if node is None or node.status.state is NodeState.DOWN:
+        return False
+    is_available = node.spec.availability is NodeAvailability.ACTIVE
+    gets_tasks = is_available and satisfies(service.spec.task.placement, node)
+    return gets_tasks or (is_active(task) and is_live(task))
 
 
 def desired_state_for_clients(view: View, task: Task) -> TaskState:
