@@ -7,12 +7,14 @@ may look into the message or error of a task or update.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from swarm.contract import CLONE_PREFIX, ENGINE_WARNING, REFUSED_PREFIX
 
 if TYPE_CHECKING:  # The model takes too long to import for short commands.
     from swarm.model import TaskStatus, UpdateStatus
+
+_OLD_VERSION: Final = "an old version still runs in "
 
 
 def is_rebalance(status: UpdateStatus) -> bool:
@@ -44,9 +46,23 @@ def is_unknown_node(error: str, node_id: str) -> bool:
 
 
 def split_obstacle(message: str) -> tuple[str, str]:
-    """Split an update's message into its status and its "waiting for ..." clause, if any."""
+    """Split an update's message into its status and its "waiting for ..." clause, if any.
+
+    A clause about an old version is part of neither.
+    """
+    message, _, _ = message.partition(f"; {_OLD_VERSION}")
     status, separator, obstacle = message.partition("; waiting for ")
     return status, separator and f"waiting for {obstacle}"
+
+
+def describe_old_version(tasks: int) -> str:
+    """Return the clause of an update's message that counts the tasks of an earlier spec."""
+    return _OLD_VERSION + ("1 task" if tasks == 1 else f"{tasks} tasks")
+
+
+def names_old_version(message: str) -> bool:
+    """Return whether an update's message says that tasks of an earlier spec keep serving."""
+    return _OLD_VERSION in message
 
 
 def split_warnings(message: str) -> tuple[str, list[str]]:

@@ -52,7 +52,7 @@ ACTIVE: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 """States of an update in which tasks are being replaced."""
 
 PAUSED: Final = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
-"""States in which no more tasks are replaced until the user updates the service again."""
+"""States in which no more slots begin their update until the user updates the service again."""
 
 SHUTDOWN_AT_ONCE: Final = 100
 """Maximum number of tasks stopped in the transaction that removes their service.

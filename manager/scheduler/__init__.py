@@ -11,6 +11,8 @@ Start with ``scheduler``, then read ``planner``.
 - ``plan``, ``slots``: the planner's data structures.
 - ``executor``: applies plans in store transactions.
 - ``restarts``, ``updates``: restart policies and rolling updates.
+- ``short_runs``: the update rules for programs that finish.
+- ``old_version``: detects that an earlier version keeps serving, and why.
 - ``handover``, ``deadlock``: decide when a task stops for its replacement.
 - ``absent_nodes``, ``returns``: the waits for nodes that are away or have just come back.
 - ``rebalance``: selects slots to move to less busy nodes.

@@ -15,7 +15,6 @@ from manager.cluster.tasks import (
     has_run,
     is_active,
     is_assigned,
-    is_current,
     is_pull_only,
     may_run_command,
 )
@@ -57,7 +56,10 @@ class Handover:
         """Whether a node lacks resources, by its ID. The empty ID stands for any node."""
 
     def stop_predecessors(self, plan: ServicePlan) -> None:
-        """Stop the kept tasks whose replacements wait for nothing else."""
+        """Stop the kept tasks whose replacements wait for nothing else.
+
+        Their slots have begun, so they go on even if the update is paused.
+        """
         for slot in self._slots:
             old = slot.kept
             if old is None or not (self._is_prepared(slot) or slot is self._deadlocked):
@@ -65,9 +67,6 @@ class Handover:
             if self._start_first and not needs_predecessors_room(self._view, slot):
                 continue
             if self.is_serving(slot):
-                node = self._view.nodes.get(old.node_id)
-                if self._update.is_paused and not is_current(self._service, old, node):
-                    continue
                 # After a failed attempt, the slot has given up its turn in the update.
                 is_retry = slot.state.settled_at is not None
                 if is_retry and self._update.is_delaying(self._slots, plan):
@@ -180,6 +179,8 @@ class Handover:
         error = _placement_error(slot)
         if not error and self._update.has_failed_in(slot):
             return False  # the failure action decides, or the user has resumed the update
+        if not error and self._update.has_succeeded_in(slot):
+            return False  # its program finishes, and is between two runs
         needs_node = slot.new is not None or bool(error)
         if needs_node and not slot.state.paced and not _has_ever_run(slot):
             return False  # the service does not depend on it

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from manager.scheduler.slots import Slot
 from swarm.model import JobStatus, TaskState, UpdateStatus
-from swarm.reports.rollout import RolloutWait
+from swarm.reports.rollout import OldVersion, RolloutWait
 
 
 @dataclass(slots=True, kw_only=True)
@@ -20,6 +20,7 @@ class Survey:
         frozen: those of a global service that keep their task, but get no new one.
         involved: those that an update counts.
         obstacle: what holds up the update.
+        old_version: the tasks of an earlier spec that keep serving.
         is_failing: the update has just failed, so the slots were not planned.
     """
 
@@ -28,6 +29,7 @@ class Survey:
     frozen: Sequence[Slot] = ()
     involved: Sequence[Slot] = ()
     obstacle: RolloutWait | None = None
+    old_version: OldVersion | None = None
     is_failing: bool = False
 
     @property

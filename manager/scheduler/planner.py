@@ -38,6 +38,7 @@ from manager.scheduler.nodes import (
     has_lost_engine,
     runs_first_release,
 )
+from manager.scheduler.old_version import find_old_version
 from manager.scheduler.plan import ServicePlan, Survey
 from manager.scheduler.restarts import after_restart, delay_start, delay_wait, ended_unstarted
 from manager.scheduler.returns import last_change
@@ -241,10 +242,8 @@ class _Planner:
         self._roll(involved, handover)
         self._start([*wanted, *frozen])
         plan.survey = Survey(slots=slots.values(), wanted=wanted, frozen=frozen, involved=involved)
-        if self._update.is_active:
-            plan.status = self._update_status(
-                involved, handover, left_out(self._view, slots.values())
-            )
+        if service.update_status is not None and service.job_status is None:
+            plan.status = self._update_status(handover)
         if self._runs.is_running:
             self._runs.plan_end(slots.values(), awaits_nodes=self._awaits_nodes)
         if (
@@ -563,7 +562,7 @@ class _Planner:
         running. With stop-first, :class:`Handover` decides.
         """
         if self._start_first:
-            may_stay = head.status.state is not TaskState.RUNNING
+            may_stay = not self._update.has_taken_over(head)
         else:
             may_stay = not _is_started(head)
         for task in slot.tasks:
@@ -604,19 +603,20 @@ class _Planner:
 
     # Updates
 
-    def _update_status(
-        self, slots: list[Slot], handover: Handover, ending: str
-    ) -> UpdateStatus | None:
-        """Return the update's new status if it has completed, or now waits for something else.
-
-        ``ending`` is appended to the message of a completed update.
-        """
-        obstacle = awaited_node(self._view, slots)
-        completed = None if obstacle else self._update.completion(slots, self._plan)
-        if completed is not None:
-            return replace(completed, message=completed.message + ending)
-        self._plan.survey.obstacle = obstacle or handover.obstacle()
-        return self._update.waiting_for(self._plan.survey.obstacle)
+    def _update_status(self, handover: Handover) -> UpdateStatus | None:
+        """Return the update's new status if it has completed, or its message has changed."""
+        service = self._service
+        survey = self._plan.survey
+        awaited = awaited_node(self._view, survey.involved)
+        completed = None if awaited else self._update.completion(survey.involved, self._plan)
+        if completed is None:
+            survey.obstacle = awaited or handover.obstacle()
+        else:
+            message = completed.message + left_out(self._view, survey.slots)
+            service = replace(service, update_status=replace(completed, message=message))
+        survey.old_version = find_old_version(self._view, service, survey, self._now)
+        status = Update(service, self._now).explained(survey.obstacle, survey.old_version)
+        return None if status == self._service.update_status else status
 
     def _is_postponed(self, slot: Slot) -> bool:
         """Return whether a frozen slot has a task that an update must count, and wait for.

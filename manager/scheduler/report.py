@@ -77,6 +77,7 @@ class _Reporter:
         else:
             survey = plan_service(self._view, self._service, self._now).survey
             report = self._count(tuple(self._planned_slots(survey)))
+            report = replace(report, old_version=survey.old_version)
             phase, wait = self._progress(report, survey)
         return replace(report, phase=phase, wait=wait)
 

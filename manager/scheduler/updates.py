@@ -13,13 +13,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from manager.cluster.services import ACTIVE, PAUSED, UpdateKind
-from manager.cluster.tasks import ended_by_itself, status_time
+from manager.cluster.tasks import ended_by_itself, is_current, status_time
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import has_finished
+from manager.scheduler.short_runs import has_outlasted, postpones_failure
 from manager.scheduler.slots import Slot
-from swarm.compat_messages import split_obstacle
-from swarm.model import Service, SlotState, TaskState, UpdateState, UpdateStatus
-from swarm.reports.rollout import RolloutWait
+from swarm.compat_messages import describe_old_version, split_obstacle
+from swarm.model import Service, SlotState, Task, TaskState, UpdateState, UpdateStatus
+from swarm.reports.rollout import OldVersion, RolloutWait
 from swarm.settings import addressing
 from swarm.specs import update_config_of
 
@@ -31,7 +32,7 @@ class Update:
         config: the settings that apply.
         is_rollback: it is an unfinished rollback.
         is_active: it is in progress.
-        is_paused: it has failed, and replaces no more tasks until the service is updated again.
+        is_paused: it has failed, and begins no more slots until the service is updated again.
     """
 
     def __init__(self, service: Service, now: int) -> None:
@@ -72,7 +73,9 @@ class Update:
         if head is None or state.update is None or slot.is_outdated:
             return
         has_ended = ended_by_itself(head) and not state.vacated
-        failed = has_ended and not has_finished(self._service, head)
+        failed = has_ended and not (
+            has_finished(self._service, head) or has_outlasted(head, monitor)
+        )
         if state.settled_at is None:
             if has_ended or head.status.state is TaskState.RUNNING:
                 slot.remember(
@@ -91,6 +94,8 @@ class Update:
         failed = [state for state in members if state.failed_task]
         total = len(members) + sum(slot.is_outdated for slot in slots)
         if not failed or _float32(len(failed) / total) <= self.config.max_failure_ratio:
+            return None
+        if postpones_failure(slots, self.config):
             return None
         last = max(failed, key=lambda state: state.settled_at or 0)
         cause = f"due to failure or early termination of task {last.failed_task}"
@@ -134,18 +139,29 @@ class Update:
         state = slot.state
         return bool(state.failed_task) and state.settled_at is not None and not slot.is_outdated
 
+    def has_succeeded_in(self, slot: Slot) -> bool:
+        """Return whether the current spec has run to its end in a slot, and not too early."""
+        finished = (task for task in slot.tasks if has_outlasted(task, self.config.monitor))
+        return any(is_current(self._service, task) for task in finished)
+
     def must_retry(self, slot: Slot) -> bool:
         """Return whether a slot failed in an earlier update, which this one resumes."""
         return self.is_active and bool(slot.state.failed_task) and not self._is_member(slot)
 
-    def waiting_for(self, obstacle: RolloutWait | None) -> UpdateStatus | None:
-        """Return a status that names the obstacle, if any. Return None if nothing changes."""
+    def explained(self, obstacle: RolloutWait | None, old: OldVersion | None) -> UpdateStatus:
+        """Return the status with a message that names the obstacle and the old version, if any."""
         message, _ = split_obstacle(self._status.message)
-        if obstacle is not None:
+        if self.is_active and obstacle is not None:
             message += f"; {obstacle.text}"
-        if message == self._status.message:
-            return None
+            if old is not None:
+                message += f"; {describe_old_version(old.tasks)}"
+        elif old is not None:
+            message += f"; {old.text}"
         return replace(self._status, message=message)
+
+    def has_taken_over(self, task: Task) -> bool:
+        """Return whether a start-first replacement has done enough for the old task to stop."""
+        return task.status.state is TaskState.RUNNING or has_outlasted(task, self._last_monitor)
 
     def completion(self, slots: Sequence[Slot], plan: ServicePlan) -> UpdateStatus | None:
         """Return the completed status once all slots are updated and monitoring has ended."""

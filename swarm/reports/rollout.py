@@ -112,6 +112,15 @@ class SlotReport:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class OldVersion:
+    """The tasks of an earlier spec that keep serving while the update makes no progress."""
+
+    tasks: int = 0
+    text: str = ""
+    is_stuck: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutReport:
     """The state of a service or job, and of its slots."""
 
@@ -126,6 +135,7 @@ class RolloutReport:
     slots: tuple[SlotReport, ...] = ()
     message: str = ""
     warnings: tuple[str, ...] = ()
+    old_version: OldVersion | None = None
 
     @property
     def is_job(self) -> bool:

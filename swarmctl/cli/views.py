@@ -10,8 +10,9 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from swarm.compat_messages import is_refusal, reports_clone
+from swarm.compat_messages import is_refusal, names_old_version, reports_clone
 from swarm.contract import AGENT_VERSION_LABEL
+from swarm.errors import NotFoundError, UnimplementedError
 from swarm.util.port_ranges import MAX_LISTED_PORTS, show_ranges
 from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
 from swarmctl.cli.printing import compat_output
@@ -200,7 +201,24 @@ def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
         }
         for service in by_name
     ]
-    options.print(rows, _SERVICE_COLUMNS)
+    headings = _SERVICE_COLUMNS
+    if options.is_table and not compat_output.is_selected():
+        for row, service in zip(rows, by_name, strict=True):
+            row["Note"] = _old_version(api, service)
+        if any(row["Note"] for row in rows):
+            headings = headings | columns("Note")
+    options.print(rows, headings)
+
+
+def _old_version(api: Api, service: Row) -> str:
+    """Return the scheduler's text about an old version that keeps serving, or an empty string."""
+    if not names_old_version(service.get("UpdateStatus", {}).get("Message", "")):
+        return ""  # A report costs as much as a plan.
+    try:
+        report = api.get(path("services", service["ID"], "rollout"))
+    except (NotFoundError, UnimplementedError):
+        return ""
+    return str(report.get("oldVersion", {}).get("text", ""))
 
 
 def list_tasks(

@@ -83,6 +83,13 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
     report = facts.rollouts.get(service.id)
     if report is not None and report.phase is RolloutPhase.UPDATING:
         yield from _judge_waiting_update(report)
+    elif report is not None and report.old_version and report.phase is not RolloutPhase.PAUSED:
+        yield warning(
+            "services",
+            f"{name} is not up to date: {report.old_version.text}",
+            f"deploy a version that works, or fix the cause and run 'swarm service update {name}'",
+            "old-version",
+        )
     if update and update.state is UpdateState.PAUSED and service.previous_spec:
         command = f"swarm service rollback {name}"
         yield warning(
@@ -135,7 +142,8 @@ def _judge_missing(facts: ClusterFacts, service: Service, text: str) -> Check:
 
 def _judge_waiting_update(report: RolloutReport) -> Iterator[Check]:
     if report.wait is not None and report.wait.cause in OBSTACLES:
-        text = f"the {report.kind.name.lower()} of {report.name} is held up: {report.wait.text}"
+        cause = report.old_version or report.wait
+        text = f"the {report.kind.name.lower()} of {report.name} is held up: {cause.text}"
         yield _see_tasks("services", text, report.name, "update-waiting")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
@@ -20,12 +21,20 @@ from swarm.reports.rollout import (
     monitoring,
     most_important,
 )
-from swarm.specs import DEFAULT_MONITOR
+from swarm.specs import DEFAULT_MONITOR, RestartPolicy
 from swarmctl.cli.api import Api, path
-from swarmctl.cli.services.rollouts import check_viable, describe_progress, read_rollout
+from swarmctl.cli.services.rollouts import (
+    check_viable,
+    describe_progress,
+    read_rollout,
+    with_old_version,
+)
 
 MAX_FAILURES: Final = 4
 """Failures of one replica that fail a deployment. Applications often exit until a peer is up."""
+
+CRASH_DELAYS: Final = 7
+"""For how many restart delays a replica with unlimited attempts may crash in any case."""
 
 
 class Watch:
@@ -126,11 +135,22 @@ class Watch:
                 continue
             failures = self._failures.setdefault((slot.number, slot.node_id), {})
             failures[task.id] = task
-            if len(failures) >= MAX_FAILURES:
+            if len(failures) >= MAX_FAILURES and not self._may_await_peer(failures.values()):
                 self.suspect = task
                 states = {failure.status.state for failure in failures.values()}
                 verb = "failed to start" if states == {TaskState.REJECTED} else "stopped"
-                raise PreconditionError(f"a replica has {verb} {MAX_FAILURES} times")
+                reason = f"a replica has {verb} {len(failures)} times"
+                raise PreconditionError(with_old_version(reason, report))
+
+    def _may_await_peer(self, failures: Collection[TaskReport]) -> bool:
+        """Return whether a replica has crashed for so short a time that a peer may be starting."""
+        policy = self._spec["TaskTemplate"].get("RestartPolicy", {})
+        has_crashed = any(task.status.state is TaskState.FAILED for task in failures)
+        if policy.get("MaxAttempts") or not has_crashed:
+            return False
+        times = [task.time for task in failures]
+        delay: int = policy.get("Delay", RestartPolicy().delay)
+        return max(times) - min(times) < CRASH_DELAYS * delay
 
 
 def _count(report: RolloutReport, phase: SlotPhase) -> int:
@@ -138,9 +158,9 @@ def _count(report: RolloutReport, phase: SlotPhase) -> int:
 
 
 def _may_recover(report: RolloutReport) -> bool:
-    """Return whether the failed slots are restarted even while their update is paused.
+    """Return whether the failed slots of a paused update are likely to run after a restart.
 
-    After a rejected task, as for a missing image, the old one keeps serving instead.
+    A rejected task, as for a missing image, is not waiting for a peer.
     """
     failures = [slot.failure for slot in report.slots if slot.failure and slot.failure.is_current]
     was_rejected = any(task.status.state is TaskState.REJECTED for task in failures)

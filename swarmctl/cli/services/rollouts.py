@@ -9,6 +9,7 @@ from google.protobuf.json_format import ParseDict
 
 from swarm.api import codec
 from swarm.api.overswarm.v1 import rollouts_pb2
+from swarm.compat_messages import split_obstacle
 from swarm.contract import ENGINE_WARNING
 from swarm.errors import NotFoundError, PreconditionError, UnimplementedError
 from swarm.model import TaskState
@@ -62,16 +63,23 @@ def describe_progress(report: RolloutReport) -> str:
 def check_viable(report: RolloutReport) -> None:
     """Raise PreconditionError if a service cannot converge until it is updated again."""
     if report.phase is RolloutPhase.PAUSED:
-        raise PreconditionError(f"service update paused: {report.message}")
+        message, _ = split_obstacle(report.message)
+        raise PreconditionError(with_old_version(f"service update paused: {message}", report))
     if report.phase is RolloutPhase.FAILED:
-        raise PreconditionError(_why_failed(report))
+        raise PreconditionError(with_old_version(_why_failed(report), report))
+
+
+def with_old_version(text: str, report: RolloutReport) -> str:
+    """Add to an error's text that an old version keeps serving, if it does."""
+    return text if report.old_version is None else f"{text}; {report.old_version.text}"
 
 
 def has_converged(report: RolloutReport, *, is_rollback: bool) -> bool:
     """Return whether the latest change of a service has taken full effect.
 
     Raises:
-        PreconditionError: it has failed, or was rolled back although ``is_rollback`` is false.
+        PreconditionError: it has failed, is stuck with an old version, or was rolled back although
+            ``is_rollback`` is false.
     """
     if report.kind is RolloutKind.SCHEDULE:
         return True
@@ -79,6 +87,8 @@ def has_converged(report: RolloutReport, *, is_rollback: bool) -> bool:
     if report.kind is RolloutKind.ROLLBACK and is_over and not is_rollback:
         raise PreconditionError(f"service update rolled back: {report.message}")
     check_viable(report)
+    if report.old_version is not None and report.old_version.is_stuck:
+        raise PreconditionError(with_old_version("service update makes no progress", report))
     return report.phase is RolloutPhase.COMPLETE
 
 

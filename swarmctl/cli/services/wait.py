@@ -29,8 +29,8 @@ def wait_until_converged(api: Api, name: str, *, quiet: bool, is_rollback: bool 
     """Wait until a service's tasks run with its current spec, or its job has completed.
 
     Raises:
-        PreconditionError: the update was paused or rolled back, a slot was given up, the job has
-            failed, or the service was removed.
+        PreconditionError: the update is paused, stuck or rolled back, a slot was given up, the job
+            has failed, or the service was removed.
     """
     from swarmctl.cli.services import rollouts  # loads protobuf
 

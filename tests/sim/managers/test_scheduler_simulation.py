@@ -8,13 +8,22 @@ from unittest.mock import patch
 import pytest
 from support.harness import seeds
 from support.lab.releases import PROJECT, Release
-from support.managers.scheduling import outages, reports, scenario, waits
+from support.managers.scheduling import outages, reports, scenario, versions, waits
 from support.managers.scheduling.queries import deploy
 from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.cluster import file_versions, offload, schedules
 from manager.process import task_reaper
-from manager.scheduler import obstacles, planner, report, slot_report, slots, updates
+from manager.scheduler import (
+    obstacles,
+    planner,
+    report,
+    restarts,
+    short_runs,
+    slot_report,
+    slots,
+    updates,
+)
 from manager.scheduler.handover import Handover
 from manager.scheduler.returns import Returns
 from manager.scheduler.runs import Runs
@@ -28,6 +37,10 @@ from swarm.util.durations import SECOND
 
 def without_parallelism(spec, *, rollback):
     return replace(update_config_of(spec, rollback=rollback), parallelism=0)
+
+
+def prepared_unless_paused(self, slot, is_prepared=Handover._is_prepared):
+    return is_prepared(self, slot) and not self._update.is_paused
 
 
 @pytest.mark.parametrize("block", seeds.blocks(quick=10, long=50, size=25))
@@ -51,6 +64,11 @@ def test_the_rules_hold_while_the_store_changes_during_each_plan(monkeypatch):
         (planner._Planner, "_is_stranded", lambda *_: False, outages.GIVEN_UP),
         (Handover, "_is_prepared", lambda *_: True, outages.UNPREPARED),
         (Handover, "reserve", lambda *_: True, outages.TOO_FEW),
+        (Handover, "_is_prepared", prepared_unless_paused, versions.ABANDONED),
+        (planner, "find_old_version", lambda *_: None, versions.UNREPORTED),
+        (updates, "postpones_failure", lambda *_: False, versions.SKIPPED),
+        (short_runs, "_is_between_runs", lambda _: True, versions.SPREADS),
+        (restarts, "MAX_CRASH_DELAY", 60 * SECOND, "the restart delay is not reset"),
         (Update, "failure", lambda *_: None, "completed although a task has failed"),
         (Update, "completion", lambda *_: None, f"an update never ends|{waits.SILENT}"),
         (planner, "after_restart", lambda _, state, now: state, "restart|too fast"),

@@ -15,7 +15,7 @@ from swarm.model import TaskState, TaskStatus
 from swarm.reports.rollout import TaskReport
 from swarm.settings.compose import MAY_FINISH
 from swarmctl.cli.deploy.failure import describe_status
-from swarmctl.cli.deploy.watch import MAX_FAILURES, Watch
+from swarmctl.cli.deploy.watch import CRASH_DELAYS, MAX_FAILURES, Watch
 
 
 class Deployment:
@@ -76,7 +76,7 @@ def test_a_failed_pull_of_an_update_that_continues_is_retried(deployment):
     ("settings", "reason", "attempts"),
     [
         ({"behaviour": "rejected"}, f"has failed to start {MAX_FAILURES} times", MAX_FAILURES),
-        ({"behaviour": "crashes"}, f"has stopped {MAX_FAILURES} times", MAX_FAILURES),
+        ({"behaviour": "crashes"}, f"has stopped {CRASH_DELAYS + 1} times", CRASH_DELAYS + 1),
         ({"behaviour": "exits"}, f"has stopped {MAX_FAILURES} times", MAX_FAILURES),
         ({"behaviour": "rejected", "attempts": 1}, "could not start, and its restart policy", 2),
         ({"behaviour": "crashes", "condition": "none"}, "has stopped, and its restart policy", 1),
@@ -91,7 +91,8 @@ def test_a_deployment_that_cannot_succeed_ends(deployment, settings, reason, att
     with pytest.raises(PreconditionError, match=reason):
         deployment.finish()
     ended = [task.id for task in tasks(deployment.world) if task.status.state > TaskState.RUNNING]
-    assert len(ended) == attempts
+    pruned = deployment.world.checker.counts["tasks created"] - len(tasks(deployment.world))
+    assert len(ended) + pruned == attempts
     assert deployment.watch.suspect.id in ended
 
 

@@ -164,13 +164,15 @@ def test_tasks_wait_for_a_node_of_a_mass_loss(world, how):
 @pytest.mark.parametrize(
     "kind", ["sticky", "global", "host port", "GPU", "one per node", "fixed address", "no restart"]
 )
-def test_a_missing_image_stops_nothing_until_the_update_is_resumed(world, kind):
+def test_a_missing_image_stops_nothing_until_it_is_pushed(world, kind):
     old = start(world, make(world, kind))
     deploy(world, make(world, kind, behaviour="rejected"))
     world.run(10)
+    assert (status(world), serving(world)) == ("paused", old)
     world.agents.is_calm = True  # the image was pushed
     world.run(60)
-    assert (status(world), serving(world)) == ("paused", old)
+    assert (status(world), len(serving(world))) == ("paused", 3)
+    assert len(serving(world) - old) == (0 if kind == "no restart" else 1)
     world.update("web", lambda spec: spec)
     replaces_one_at_a_time(world, old)
 
@@ -248,7 +250,8 @@ def test_the_advice_of_a_waiting_update_works(world, option):
     else:
         world.write(lambda tx: roll_back_service(tx, tx.services.require("web")))
     world.run(10)
-    assert message(world).endswith(f"'docker service update --{option}-parallelism 2 web'")
+    command = f"docker service update --{option}-parallelism 2 web"
+    assert message(world).endswith(f"'{command}'; an old version still runs in 2 tasks")
     number = world.store.view.services.require("web").spec.task.force_update
     world.revisions[number] = replace(world.revisions[number], parallelism=2)
     config = world.spec("web", parallelism=2).update

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from support.managers.scheduling.clients import reported
+from support.managers.scheduling.clients import facts_of, findings, reported
 from support.managers.scheduling.queries import deploy, running, seconds_until, status, tasks
 from support.managers.scheduling.runs import RARELY
 from support.managers.scheduling.services import constrained, labelled
@@ -16,29 +16,13 @@ from swarm.model import NodeAvailability, TaskState, TaskStatus
 from swarm.reports.rollout import RolloutKind, RolloutPhase, SlotPhase, WaitCause
 from swarm.settings.compose import MAY_FINISH
 from swarm.util.durations import SECOND
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.services import all_is_well, judge_services
+from swarmctl.diagnose.services import all_is_well
 from swarmctl.ui.service_details import details_of
 
 
 def summary(world):
     report = reported(world)
     return report.phase, report.wait and report.wait.cause, [slot.phase for slot in report.slots]
-
-
-def facts_of(world):
-    view = world.store.view
-    return ClusterFacts(
-        nodes={node.id: node for node in view.nodes},
-        services={service.id: service for service in view.services},
-        tasks=view.tasks.all(),
-        rollouts={"web": reported(world)},
-        now=world.now(),
-    )
-
-
-def findings(world):
-    return {check.fault: check for check in judge_services(facts_of(world))}
 
 
 @pytest.mark.parametrize("kind", [RolloutKind, RolloutPhase, SlotPhase, WaitCause])
@@ -130,7 +114,10 @@ def test_an_update_waits_for_a_disconnected_node(world):
     world.run(30)
     report = reported(world)
     assert (report.wait.cause, report.wait.node_id) == (WaitCause.NODE, "n2")
-    assert report.message == f"update in progress; {report.wait.text}"
+    assert (
+        report.message
+        == f"update in progress; {report.wait.text}; an old version still runs in 1 task"
+    )
     assert findings(world)["update-waiting"].text.endswith(report.wait.text)
     seconds_until(world, lambda: status(world) == "completed")
     assert summary(world) == (RolloutPhase.COMPLETE, None, [SlotPhase.RUNNING] * 2)

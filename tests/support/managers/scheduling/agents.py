@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from support.managers.scheduling.services import MS
 from swarm.model import ContainerStatus, Task, TaskState, TaskStatus
 
+SHORT_RUN = 2000
+"""Milliseconds for which a program runs that exits without having been reported as running."""
+
+_SHORT_ENDS = {"finishes": TaskState.COMPLETE, "aborts": TaskState.FAILED}
 _EARLY_ENDS = {
     "rejected": TaskState.REJECTED,
     "fails unstarted": TaskState.FAILED,
@@ -82,6 +87,8 @@ class Agents:
         behaviour = self._world.revision_of(task.spec).behaviour
         if behaviour == "first crashes":
             behaviour = "crashes" if task.slot == 1 else "good"
+        elif behaviour == "only on n2":
+            behaviour = "good" if task.node_id == "n2" else "rejected"
         return "good" if self.is_calm else behaviour
 
     def _later(self, container, milliseconds, what):
@@ -121,6 +128,9 @@ class Agents:
         if behaviour == "fails to start" or (behaviour == "crashes" and self._rng.random() < 0.7):
             self.end(container)
             return
+        if behaviour in _SHORT_ENDS:
+            after(SHORT_RUN, lambda: self._exit(container, _SHORT_ENDS[behaviour]))
+            return
         container.state = TaskState.RUNNING
         self._report(container.task, TaskState.RUNNING)
         if behaviour in {"crashes", "crashes later"}:
@@ -146,6 +156,10 @@ class Agents:
                 if task.id in self.started:
                     container = ContainerStatus(container_id=task.id)
                     status = replace(status, message="started", container=container)
+                is_short = self._world.revision_of(task.spec).behaviour == "finishes"
+                # The simulation also runs with the source of earlier releases.
+                if is_short and state is TaskState.COMPLETE and hasattr(status, "run_time"):
+                    status = replace(status, run_time=SHORT_RUN * MS)
                 tx.update(replace(stored, status=status))
 
         self._world.write(build)

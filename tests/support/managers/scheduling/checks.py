@@ -13,6 +13,7 @@ from support.managers.scheduling.moves import RACE, MoveRules
 from support.managers.scheduling.outages import OutageRules
 from support.managers.scheduling.runs import RunRules
 from support.managers.scheduling.services import constraints_of
+from support.managers.scheduling.versions import VersionRules
 from support.managers.scheduling.waits import WaitRules
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
 from swarm.settings.compose import MAY_FINISH
@@ -28,6 +29,9 @@ SLACK = 3 * SECOND // 2
 """Maximum age of the state behind a commit: one round, or a retry after a lost reply."""
 
 RETURN_GRACE = 30 * SECOND
+
+DEFAULT_DELAY = 5
+"""Docker's restart delay in seconds, beyond which the delay after a crash does not grow."""
 
 RUNNING, READY = TaskState.RUNNING, TaskState.READY
 OWN_ENDS = {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
@@ -117,6 +121,7 @@ class Checker:
         self.files = FileRules(world, self)
         self._outages = OutageRules(world, self, allows)
         self.waits = WaitRules(world, self)
+        self.versions = VersionRules(world, self, is_same)
         self._runs = RunRules(world, self)
 
     def require(self, condition, rule, *about):
@@ -140,6 +145,7 @@ class Checker:
             self.moves.check(old, new)
             self.waits.check(old, new)
             self._outages.check(old, new)
+            self.versions.check(old, new)
             if isinstance(new, Node):
                 self._node_changed(old, new)
             elif isinstance(new, Service):
@@ -346,6 +352,8 @@ class Checker:
         late = self._world.now() - end - revision.delay * SECOND
         self.require(late >= 0, "a restart comes too early", task.id)
         is_reset = ended.status.state is TaskState.COMPLETE or record.ran_for > 12 * SECOND
+        has_crashed = ended.id in self._world.agents.started
+        is_reset |= has_crashed and revision.delay >= DEFAULT_DELAY
         if is_reset and not (revision.gpus or revision.host_port or service.job_status):
             self.require(
                 late <= SLACK or self._has_waited(slot, end),
@@ -373,6 +381,8 @@ class Checker:
             for it in self._tasks(service, slot)
             if it.id != task.id
         )
+        if start_first and self.versions.has_successor_finished(task):
+            return
         if start_first and self._world.now() - max(starts, default=0) < RACE:
             return  # its replacement has failed between the plan and the commit
         if task.id in self.moves.tasks:
@@ -436,7 +446,7 @@ class Checker:
             record.ended, record.ran_for = task, ran_for
             monitor = self._world.revision_of(task.spec).monitor * SECOND
             is_first = task.meta.created_at <= record.created_at
-            has_failed = not self._has_finished(task)
+            has_failed = not (self._has_finished(task) or self.versions.has_outlasted(task))
             record.failed_early |= has_failed and is_first and ran_for < monitor - SECOND // 5
 
     def _has_finished(self, task):
@@ -461,7 +471,7 @@ class Checker:
         state, status = state_of(service), service.update_status
         if old is None or state is None or status == old.update_status:
             return
-        self.counts[state.name.lower().replace("_", " ")] += "; waiting" not in status.message
+        self.counts[state.name.lower().replace("_", " ")] += state != state_of(old)
         if "due to failure" in status.message and state != state_of(old):
             revision = self._world.revision_of(old.spec.task)
             monitor = max(revision.monitor, revision.update_delay) * SECOND
@@ -519,6 +529,7 @@ class Checker:
         self.files.check_converged()
         self._runs.check_converged()
         self.waits.check_converged()
+        self.versions.check_converged()
         for service in self._view.services:
             if service.job_status and service.job_status.next_execution:
                 continue  # it never comes to rest

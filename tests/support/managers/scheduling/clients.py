@@ -11,6 +11,8 @@ from swarm.api import codec
 from swarm.docker.convert import to_json
 from swarmctl.cli.services.compat_rollout import guess_report
 from swarmctl.cli.services.rollouts import parse_report
+from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.services import judge_services
 
 
 def service_json(world, name="web"):
@@ -38,6 +40,21 @@ def guessed(world, name="web"):
     current = [task for task in tasks if is_current(service, task, view.nodes.get(task.node_id))]
     lists = [[to_json(codec.encode(task)) for task in chosen] for chosen in (current, tasks)]
     return guess_report(service_json(world, name), *lists, world.now())
+
+
+def facts_of(world):
+    view = world.store.view
+    return ClusterFacts(
+        nodes={node.id: node for node in view.nodes},
+        services={service.id: service for service in view.services},
+        tasks=view.tasks.all(),
+        rollouts={"web": reported(world)},
+        now=world.now(),
+    )
+
+
+def findings(world):
+    return {check.fault: check for check in judge_services(facts_of(world))}
 
 
 def poll(world, step, seconds=120):

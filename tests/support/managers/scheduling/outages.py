@@ -85,6 +85,9 @@ class OutageRules:
         successors = slots.pop(_slot_of(task), [])
         if any(other.status.state is RUNNING for other in successors):
             return
+        is_start_first = self._world.revision_of(service.spec.task).start_first
+        if is_start_first and self._checker.versions.has_successor_finished(task):
+            return
         self._checker.counts["handovers"] += 1
         is_down = _is_down(node)
         # A pull-only task is removed in the same commit if the old task's node is down.

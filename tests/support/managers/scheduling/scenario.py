@@ -22,7 +22,7 @@ from swarm.model import EngineDescription, NodeAvailability, NodeRole, PluginDes
 ACTIONS = 7
 MODES = ("replicated",) * 5 + ("global",) * 3 + ("job", "global job")
 FAULTY = (
-    *("slow", "rejected", "fails unstarted"),
+    *("slow", "rejected", "fails unstarted", "only on n2", "finishes"),
     *("crashes", "crashes later", "exits", "first crashes"),
 )
 PAUSES = (0, 0.03, 0.3, 1, 1, 3, 6, 20)
@@ -48,6 +48,8 @@ def simulate(seed, checker=Checker):
             user.keep_data("a")
         elif seed % 10 == 8:
             user.lose_nodes("a")
+        elif seed % 20 == 6:
+            user.run_by_force("a")
         else:
             user.create("a")
         if seed % 4 == 0:
@@ -57,6 +59,7 @@ def simulate(seed, checker=Checker):
             user.act()
             world.run(world.rng.choice(user.pauses))
             world.checker.waits.check_explained()
+            world.checker.versions.check_reported()
         if seed % 8 == 0:
             world.remove("b")
         world.agents.is_calm = True
@@ -148,6 +151,17 @@ class _User:
             labels[STICKY_LABEL] = "true"
         self._world.create(labelled(spec, labels))
         self._actions += (self._leader, self._lost_answer, self._token) * 2
+
+    def run_by_force(self, name):
+        """Start a short program with a forced update, as swarm-cronjob does."""
+        world, self._modes[name] = self._world, self._choice(("replicated", "global"))
+        settings = {"behaviour": "finishes", "condition": "none", "gpus": 0, "host_port": 0}
+        world.create(self._spec(name, 3, (), 0, **settings))
+        world.run(5)
+        forced = self._spec(name, 3, (), 0, update_delay=0, **settings)
+        world.checker.last_action = world.now()
+        world.update(name, lambda _: forced)
+        world.run(self._choice((3, 20)))
 
     def keep_data(self, name):
         """Run a database, usually sticky, through drains, rejoins and redeployments."""

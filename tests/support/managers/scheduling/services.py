@@ -31,7 +31,8 @@ class Revision:
     behaviour: str = "good"
     """``good``, ``slow``, ``crashes`` (at once), ``crashes later``, ``exits``, ``first crashes``,
     ``hangs``, ``fails to start``, or an end while it is prepared: ``rejected``,
-    ``fails unstarted``, ``dropped``."""
+    ``fails unstarted``, ``dropped``, ``only on n2`` (other nodes reject it). ``finishes`` and
+    ``aborts`` exit with 0 and 1 before their node has stopped waiting for them to listen."""
     condition: str = "any"
     delay: int = 5
     attempts: int = 0

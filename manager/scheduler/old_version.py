@@ -1,0 +1,134 @@
+"""Detects that an earlier version keeps serving, and finds the cause. This module does no I/O.
+
+The update's message and the rollout report both come from here, and clients only show them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from manager.cluster.tasks import (
+    ended_by_itself,
+    is_active,
+    is_current,
+    is_live,
+    may_be_running,
+    status_time,
+)
+from manager.scheduler.plan import Survey
+from manager.scheduler.slots import Slot
+from manager.scheduler.updates import Update
+from manager.store import View, name_of
+from swarm.compat_messages import describe_old_version
+from swarm.model import NodeAvailability, Service, Task, TaskState
+from swarm.reports.rollout import OldVersion, WaitCause
+from swarm.util.durations import SECOND
+
+PATIENCE: Final = 45 * SECOND
+"""How long an update may make no progress before it counts as stuck, in nanoseconds.
+
+With the default restart delay, that is enough for four nodes to reject a task.
+"""
+
+AWAITED_ATTEMPTS: Final = 4
+"""Number of a slot's attempts that may take any time to pull their image and become healthy."""
+
+MAX_ERROR_LENGTH: Final = 300
+"""Characters of a task's error that the cause quotes."""
+
+
+def find_old_version(view: View, service: Service, survey: Survey, now: int) -> OldVersion | None:
+    """Describe the serving tasks of an earlier spec, unless the update is replacing them."""
+    update = Update(service, now)
+    if update.is_active and survey.obstacle is None:
+        return None
+    slots = [slot for slot in (*survey.wanted, *survey.frozen) if _serves_old(view, service, slot)]
+    if not slots:
+        return None
+    cause = "" if update.is_active else _failure(service, survey.wanted, update)
+    awaits_node = False
+    if not cause and survey.obstacle is not None:
+        cause = survey.obstacle.text
+        awaits_node = survey.obstacle.cause is WaitCause.NODE  # It returns, or is declared down.
+    cause = cause or _skipped_node(view, service, survey.frozen)
+    if not cause:
+        return None
+    is_overdue = now > _last_progress(service, survey.wanted) + update.config.delay + PATIENCE
+    is_trying = any(_is_trying(slot, now) for slot in survey.wanted)
+    return OldVersion(
+        tasks=len(slots),
+        text=f"{describe_old_version(len(slots))}: {cause}",
+        is_stuck=is_overdue and not (awaits_node or is_trying),
+    )
+
+
+def _serves_old(view: View, service: Service, slot: Slot) -> bool:
+    if slot.kept is None and not slot.is_outdated:
+        return False
+    return any(
+        task.status.state is TaskState.RUNNING
+        and is_active(slot.planned(task))
+        and may_be_running(view, task)
+        and not is_current(service, task, view.nodes.get(task.node_id))
+        for task in slot.tasks
+    )
+
+
+def _failure(service: Service, slots: Sequence[Slot], update: Update) -> str:
+    """Describe the latest failure that keeps an old task serving; empty if there is none."""
+    failed = [
+        slot
+        for slot in slots
+        if (slot.kept is not None and slot.state.settled_at is not None)
+        or (update.is_paused and not slot.is_outdated)
+    ]
+    ended: list[Task] = []
+    for slot in failed:
+        ended += (
+            task for task in slot.tasks if ended_by_itself(task) and is_current(service, task)
+        )
+    if ended:
+        return _describe_end(max(ended, key=status_time))
+    has_failed = update.is_paused or any(map(update.has_failed_in, failed))
+    return "a new task has failed" if has_failed else ""  # It has left the task history.
+
+
+def _describe_end(task: Task) -> str:
+    if task.status.state is TaskState.COMPLETE:
+        return "a new task has exited with status 0"
+    verb = "was rejected" if task.status.state is TaskState.REJECTED else "has failed"
+    error = task.status.err.partition("\n")[0][:MAX_ERROR_LENGTH]
+    return f"a new task {verb} ({error})" if error else f"a new task {verb}"
+
+
+def _skipped_node(view: View, service: Service, frozen: Sequence[Slot]) -> str:
+    """Name a node that keeps its old task of a global service; empty if there is none."""
+    for slot in frozen:
+        if _serves_old(view, service, slot):
+            node = view.nodes.require(slot.key.node_id)
+            is_paused = node.spec.availability is NodeAvailability.PAUSE
+            problem = "is paused" if is_paused else "cannot take a new task"
+            return f"node {name_of(node) or node.id} {problem}"
+    return ""
+
+
+def _last_progress(service: Service, slots: Sequence[Slot]) -> int:
+    """Return when the update began, or a slot's first attempt last advanced."""
+    times = [service.update_status.started_at or 0] if service.update_status else [0]
+    for slot in slots:
+        if slot.head is not None and slot.state.update is not None and not slot.is_outdated:
+            times.append(slot.state.settled_at or status_time(slot.head))
+    return max(times)
+
+
+def _is_trying(slot: Slot, now: int) -> bool:
+    """Return whether one of a slot's first attempts is being prepared or started."""
+    if slot.state.restarts >= AWAITED_ATTEMPTS or (slot.state.start_at or 0) > now:
+        return False
+    if slot.new is not None:
+        return bool(slot.new.node_id)
+    head = slot.head
+    if head is None or not is_live(head) or head.status.state is TaskState.RUNNING:
+        return False
+    return slot.kept is None or head.status.state < slot.planned(head).desired_state

@@ -1,0 +1,189 @@
+"""Which version runs after new tasks were rejected or have exited, and what users are told."""
+
+from dataclasses import replace
+
+import pytest
+from support.managers.scheduling.clients import findings, poll, reported
+from support.managers.scheduling.queries import deploy, running, seconds_until, status, tasks
+
+from manager.cluster.service_status import is_up_to_date
+from manager.scheduler.old_version import MAX_ERROR_LENGTH, PATIENCE
+from swarm.errors import PreconditionError
+from swarm.model import NodeAvailability, TaskState
+from swarm.util.durations import SECOND
+from swarmctl.cli.services.rollouts import has_converged
+
+BOTH_MODES = pytest.mark.parametrize("mode", ["replicated", "global"])
+BOTH_ORDERS = pytest.mark.parametrize("start_first", [False, True])
+
+
+def revisions(world):
+    return sorted(task.spec.force_update for task in running(world))
+
+
+def message(world):
+    return world.store.view.services.require("web").update_status.message
+
+
+def wait(world, seconds=120):
+    return poll(world, lambda: has_converged(reported(world), is_rollback=False), seconds)
+
+
+def started(world, revision):
+    """Return the slots in which a revision's program was started, once for each start."""
+    ran = [task for task in tasks(world) if task.id in world.agents.started]
+    return [task.slot or task.node_id for task in ran if task.spec.force_update == revision]
+
+
+@BOTH_ORDERS
+@pytest.mark.parametrize(
+    ("mode", "replicas", "parallelism", "expected"),
+    [("replicated", 1, 1, [1]), ("replicated", 3, 1, [0, 0, 1]), ("global", 3, 0, [0, 0, 1])],
+)
+def test_a_pause_lets_only_the_slots_go_on_that_have_begun(
+    world, start_first, mode, replicas, parallelism, expected
+):
+    deploy(world, world.spec("web", mode, replicas))
+    settings = {"parallelism": parallelism, "start_first": start_first}
+    deploy(world, world.spec("web", mode, replicas, behaviour="only on n2", **settings))
+    world.run(60)
+    assert (status(world), revisions(world)) == ("paused", expected)
+    text = "an old version still runs in 2 tasks: a new task was rejected"
+    assert (text in findings(world)["update-paused"].text) is (0 in expected)
+
+
+@BOTH_MODES
+@pytest.mark.parametrize(
+    ("settings", "state", "runs"),
+    [
+        ({}, "paused", 3),
+        ({"start_first": True}, "paused", 3),
+        ({"condition": "on_failure"}, "paused", 3),
+        ({"condition": "any", "delay": 3600}, "paused", 3),
+        ({"behaviour": "aborts"}, "paused", 3),
+        ({"behaviour": "exits", "update_delay": 4}, "paused", 3),
+        ({"monitor": 1}, "completed", 3),
+        ({"monitor": 1, "action": "rollback"}, "completed", 3),
+        ({"update_delay": 5}, "paused", 1),
+    ],
+)
+def test_a_forced_update_runs_a_short_program_once_in_each_slot(world, mode, settings, state, runs):
+    for _ in range(2):
+        job = {"behaviour": "finishes", "condition": "none"} | settings
+        deploy(world, world.spec("web", mode, 3, **job))
+        world.run(2)
+        world.change_leader()
+        world.run(30)
+    slots = started(world, 1)
+    assert (status(world), len(slots), len(set(slots))) == (state, runs, runs)
+
+
+def test_a_rejected_job_pauses_at_its_first_slot(world):
+    for behaviour in ("finishes", "rejected"):
+        deploy(world, world.spec("web", replicas=3, behaviour=behaviour, condition="none"))
+        world.run(20)
+    assert (status(world), len(tasks(world, TaskState.REJECTED))) == ("paused", 1)
+
+
+@BOTH_ORDERS
+@pytest.mark.parametrize("behaviour", ["finishes", "aborts"])
+def test_a_release_that_exits_early_stops_at_most_one_replica(world, start_first, behaviour):
+    deploy(world, world.spec("web", replicas=3))
+    deploy(world, world.spec("web", replicas=3, behaviour=behaviour, start_first=start_first))
+    world.run(30)
+    assert (status(world), len(running(world))) == ("paused", 3 if start_first else 2)
+
+
+@BOTH_ORDERS
+@pytest.mark.parametrize(("milliseconds", "state"), [(2000, "completed"), (900, "paused")])
+def test_a_success_after_the_monitoring_period_replaces_the_old_version(
+    world, monkeypatch, start_first, milliseconds, state
+):
+    monkeypatch.setattr("support.managers.scheduling.agents.SHORT_RUN", milliseconds)
+    deploy(world, world.spec("web", replicas=2))
+    settings = {"behaviour": "finishes", "monitor": 0, "start_first": start_first}
+    deploy(world, world.spec("web", replicas=2, **settings))
+    world.run(30)
+    assert (status(world), bool(running(world))) == (state, state == "paused")
+
+
+@pytest.mark.parametrize(
+    ("settings", "cause"),
+    [
+        ({"behaviour": "rejected"}, "was rejected"),
+        ({"behaviour": "rejected", "condition": "none"}, "was rejected"),
+        ({"behaviour": "rejected", "action": "pause", "ratio": 1}, "was rejected"),
+        ({"behaviour": "aborts", "start_first": True, "delay": 0}, "has failed"),
+        ({"behaviour": "finishes", "start_first": True}, "has exited with status 0"),
+    ],
+)
+def test_a_completed_update_names_the_old_version_until_it_is_gone(world, settings, cause):
+    deploy(world, world.spec("web", replicas=2))
+    deploy(world, world.spec("web", replicas=2, **{"action": "continue"} | settings))
+    seconds_until(world, lambda: status(world) == "completed")
+    text = f"an old version still runs in 2 tasks: a new task {cause}"
+    assert message(world) == f"update completed; {text}"
+    assert findings(world)["old-version"].text == f"web is not up to date: {text}"
+    with pytest.raises(PreconditionError, match=text):
+        wait(world)
+    world.agents.is_calm = True
+    if settings.get("condition") == "none":
+        world.update("web", lambda spec: spec)  # the doctor's advice
+    world.run(70)
+    assert (message(world), revisions(world), findings(world)) == ("update completed", [1, 1], {})
+
+
+def test_the_cause_quotes_the_beginning_of_the_error(world):
+    deploy(world, world.spec("web"))
+    deploy(world, world.spec("web", behaviour="rejected"))
+    (task,) = tasks(world, TaskState.REJECTED)
+    world.call(lambda tx: tx.update(replace(task, status=replace(task.status, err="x" * 999))))
+    assert reported(world).old_version.text.endswith(f" ({'x' * MAX_ERROR_LENGTH})")
+
+
+def test_a_command_waits_for_a_slow_second_attempt(world):
+    deploy(world, world.spec("web"))
+    world.agents.cut_off.add("n2")  # It reports nothing, as during a long pull.
+    deploy(world, world.spec("web", behaviour="only on n2", action="continue"))
+    assert not wait(world, 2 * PATIENCE // SECOND)
+    world.agents.reconnect("n2")
+    assert wait(world)
+
+
+@pytest.mark.parametrize(
+    ("mode", "gpus", "cause"),
+    [("replicated", 2, "insufficient resources"), ("global", 0, "node n3 is paused")],
+)
+def test_a_command_fails_if_no_node_takes_the_new_task(world, mode, gpus, cause):
+    deploy(world, world.spec("web", mode))
+    world.set_availability("n3", NodeAvailability.PAUSE)
+    world.update("web", lambda _: world.spec("web", mode, gpus=gpus))
+    assert not wait(world, PATIENCE // SECOND - 1)
+    with pytest.raises(PreconditionError, match=f"old version still runs in 1 task: .*{cause}"):
+        wait(world, 10)
+    assert cause in message(world)
+
+
+def test_an_update_that_advances_names_no_old_version(world):
+    deploy(world, world.spec("web", replicas=2))
+    deploy(world, world.spec("web", replicas=2, behaviour="slow", update_delay=50))
+    assert not poll(world, lambda: reported(world).old_version, 70)
+
+
+@pytest.mark.parametrize(
+    ("change", "is_awaited"),
+    [
+        (lambda world: world.cut_off("n3"), False),
+        (lambda world: world.lose_with_others("n3"), False),
+        (lambda world: world.set_availability("n3", NodeAvailability.DRAIN), False),
+        (lambda world: world.set_label("n3", "no"), False),
+        (lambda world: world.set_availability("n3", NodeAvailability.PAUSE), True),
+        (lambda world: world.stop_daemon("n3", grace=300), True),
+    ],
+)
+def test_docker_awaits_only_the_nodes_that_run_a_global_service(world, change, is_awaited):
+    deploy(world, world.spec("web", "global", constraints=["node.labels.ok==yes"]))
+    change(world)
+    world.run(10)
+    nodes = {task.node_id for task in tasks(world) if is_up_to_date(world.store.view, task)}
+    assert nodes == ({"n1", "n2", "n3"} if is_awaited else {"n1", "n2"})
