@@ -9,6 +9,9 @@ number must be:
   failure it may be behind, but it is never ahead.
 - The WAL's raw bytes contain the numbers of dropped transactions too. A transaction begins only
   after the previous one is synced, so only the last one may be incomplete.
+
+A power failure can garble the whole sector that is being written. SQLite is therefore told to pad
+each transaction, so that the next one begins in another sector of 4 KiB.
 """
 
 from __future__ import annotations
@@ -21,9 +24,10 @@ import zlib
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from manager.raft.errors import CorruptStateError, StorageError, remedy
+from swarm.errors import InvariantError
 from swarm.util.files import replace_file, sync_directory
 
 CHECKPOINT_PAGES: Final = 400
@@ -45,6 +49,8 @@ class Database:
         self.connection = connection
         self._count = 0
         """The number of the last transaction."""
+        self._count_writer: BinaryIO | None = None
+        """The count file. It stays open, so that a commit needs no free file descriptor."""
 
     @classmethod
     @contextmanager
@@ -78,8 +84,14 @@ class Database:
         (mode,) = self.connection.execute("PRAGMA journal_mode").fetchone()
         if mode == "wal":
             self._check_count()
-            return
-        # The database is new, or 0.7.0 or earlier has written it last and ignored the count file.
+            if self._wal.stat().st_size:
+                self.erase_wal()  # After a crash, its last transaction may lack the padding.
+        else:
+            self._begin_wal()
+        self._count_writer = self._count_file.open("r+b", buffering=0)
+
+    def _begin_wal(self) -> None:
+        """Start the WAL and the count of a new database, or of one from 0.7.0 or earlier."""
         replace_file(self._count_file, _encode_count(self._count), durable=True)
         (mode,) = self.connection.execute("PRAGMA journal_mode = WAL").fetchone()
         if mode != "wal":
@@ -87,18 +99,21 @@ class Database:
 
     def close(self) -> None:
         """Move the WAL into the database file, and let other processes open that."""
+        if self._count_writer is not None:
+            self._count_writer.close()
         self.connection.close()
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
         """Run the enclosed statements as one transaction, which is on disk when the block ends."""
+        if self._count_writer is None:
+            raise InvariantError("the database was used before its recovery")
         count = self._count + 1
         with _transaction(self.connection):
             yield
             self.put("writes", _encode_count(count))
         self._count = count
-        with self._count_file.open("r+b", buffering=0) as file:
-            file.write(_encode_count(count))
+        os.pwrite(self._count_writer.fileno(), _encode_count(count), 0)
 
     def erase_wal(self) -> None:
         """Move the WAL into the database file and empty it, so that no deleted record remains."""
@@ -202,7 +217,10 @@ def _highest_count(data: bytes) -> int:
 
 
 def _connect(path: Path) -> sqlite3.Connection:
-    connection = sqlite3.connect(path, timeout=0, isolation_level=None, check_same_thread=False)
+    uri = f"{path.absolute().as_uri()}?psow=0"  # Without "powersafe overwrite", commits are padded.
+    connection = sqlite3.connect(
+        uri, uri=True, timeout=0, isolation_level=None, check_same_thread=False
+    )
     try:
         connection.execute("PRAGMA page_size = 4096")
         # The lock that keeps other processes out lasts as long as the connection.
@@ -210,6 +228,8 @@ def _connect(path: Path) -> sqlite3.Connection:
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_PAGES}")
         connection.execute(f"PRAGMA journal_size_limit = {MAX_IDLE_WAL_BYTES}")
+        # A large statement would otherwise open a temporary file.
+        connection.execute("PRAGMA temp_store = MEMORY")
         connection.execute("PRAGMA cell_size_check = ON")
         # Overwrite deleted records, so that nothing readable with an old data key remains.
         connection.execute("PRAGMA secure_delete = ON")

@@ -1,13 +1,14 @@
 """The files that a crash leaves: no synced write is lost silently, and a torn one does no harm."""
 
 import random
+import resource
 import shutil
 import subprocess
 import sys
 from contextlib import closing
 
 import pytest
-from support.lab.releases import LAST, Release
+from support.lab.releases import EIGHTH, LAST, Release
 
 from manager.raft.errors import CorruptStateError
 from manager.raft.messages import RaftEntry
@@ -19,6 +20,8 @@ IDENTITY = LogIdentity(cluster_id="c1", raft_id=7, node_id="n7")
 WAL, COUNT = "raft.db-wal", "raft.db-count"
 WRITES = 4
 SECTOR = 512
+PADDING = 24 + 4096
+"""SQLite pads a transaction by repeating its last frame."""
 
 
 def files_in(directory):
@@ -78,32 +81,54 @@ def test_all_synced_writes_survive(history, directory, written_back):
 
 
 def test_a_torn_write_is_dropped_whichever_sectors_have_arrived(history, directory):
-    before, whole = history[-2], history[-1][WAL]
+    before, whole = history[-2], history[-1][WAL][:-PADDING]
     start = len(before[WAL])
     rng = random.Random(1)
     for _ in range(12):
         torn = bytearray(whole[: rng.choice((len(whole), rng.randrange(start, len(whole))))])
         for position in rng.sample(range(start, len(whole)), rng.randint(1, 4)):
-            sector = slice(
-                max(start, position // SECTOR * SECTOR), (position // SECTOR + 1) * SECTOR
-            )
+            sector = slice(position // SECTOR * SECTOR, (position // SECTOR + 1) * SECTOR)
             torn[sector] = rng.randbytes(len(torn[sector]))
         put(directory, before | {WAL: torn})
         assert entries_in(directory) == WRITES - 1
         assert entries_in(directory) == WRITES - 1
 
 
+@pytest.mark.parametrize("sector", [512, 4096])
+@pytest.mark.parametrize("synced", range(1, WRITES + 1))
+def test_a_garbled_sector_of_the_next_write_spares_synced_ones(history, directory, sector, synced):
+    wal = history[synced][WAL]
+    torn = wal[: len(wal) // sector * sector] + b"\xa5" * sector
+    put(directory, history[synced] | {WAL: torn, COUNT: history[0][COUNT]})
+    assert entries_in(directory) == synced
+
+
+def test_a_commit_needs_no_file_descriptor(tmp_path):
+    directory = tmp_path / "a?b#c%41"  # These characters are special in SQLite's URIs.
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    entries = tuple(RaftEntry(index=n, term=1, data=bytes(100_000)) for n in range(1, 21))
+    with closing(RaftStorage.create(directory, IDENTITY)) as storage:
+        storage.load()
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        try:
+            for _ in range(2):  # This replaces the entries, and fills the WAL.
+                storage.save(WriteBatch(state=HardState(term=1), entries=entries))
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert entries_in(directory) == len(entries)
+
+
 def test_damage_anywhere_in_the_wal_of_a_killed_process_is_detected(history, directory):
     wal = history[-1][WAL]
     for position in positions(0, len(history[-2][WAL])) + positions(
-        len(history[-2][WAL]), len(wal)
+        len(history[-2][WAL]), len(wal) - PADDING
     ):
         put(directory, history[-1] | {WAL: flipped(wal, position)})
         assert_refused(directory)
 
 
 def test_damage_before_the_last_write_is_detected_without_a_current_count(history, directory):
-    for position in positions(0, len(history[-2][WAL])):
+    for position in positions(0, len(history[-2][WAL]) - PADDING):
         put(
             directory,
             history[-1] | {WAL: flipped(history[-1][WAL], position), COUNT: history[0][COUNT]},
@@ -166,10 +191,11 @@ def test_a_write_takes_one_sync(directory, tmp_path):
 
 
 @pytest.mark.long
-def test_the_last_release_and_this_one_continue_after_each_others_crash(
-    history, directory, tmp_path
+@pytest.mark.parametrize("commit", [pytest.param(EIGHTH, marks=pytest.mark.release), LAST])
+def test_an_earlier_release_and_this_one_continue_after_each_others_crash(
+    history, directory, tmp_path, commit
 ):
-    release = Release.extract(LAST, tmp_path / "release")
+    release = Release.extract(commit, tmp_path / "release")
     put(directory, history[-1])
     for python in (release.python, [sys.executable], release.python):
         append_and_die(python, directory, 2)

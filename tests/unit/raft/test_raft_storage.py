@@ -276,6 +276,9 @@ class _FailingConnection:
         self._count()
         return self._inner.execute(sql, parameters)
 
+    def close(self) -> None:
+        self._inner.close()
+
     def executemany(self, sql: str, rows: list[tuple[object, ...]]) -> sqlite3.Cursor:
         self._count()
         return self._inner.executemany(sql, rows)
@@ -313,9 +316,9 @@ def test_a_crash_between_any_two_statements_leaves_the_old_state(tmp_path: Path)
             assert loaded.snapshot == wanted.snapshot
             survived += 1
             connection.rollback()
-            connection.close()
+            storage.close()
             continue
-        connection.close()
+        storage.close()
         break
     assert survived >= 6
     assert _load(tmp_path / "good").state == batch.state
