@@ -18,6 +18,7 @@ import contextlib
 import errno
 import functools
 import itertools
+import logging
 import socket
 import ssl
 from collections.abc import Mapping, Sequence
@@ -141,6 +142,7 @@ class TlsDialer:
         credentials: roots, and the node's certificate if it has one; None before the first root is
             known.
         redirects: where to connect instead of some targets, both as ``host:port``.
+        logger: a standard logger that gets the connection errors, instead of structlog.
 
     Raises:
         HostError: the credentials cannot be loaded.
@@ -152,8 +154,14 @@ class TlsDialer:
         directory: Path,
         credentials: Credentials | None = None,
         redirects: Mapping[str, str] | None = None,
+        logger: logging.Logger | None = None,
     ) -> None:
         self.directory = directory
+        self._logger = log
+        if logger is not None:
+            renderer = structlog.processors.LogfmtRenderer(key_order=["event"])
+            processors = [structlog.processors.format_exc_info, renderer]
+            self._logger = structlog.wrap_logger(logger, processors)
         self._redirects = redirects or {}
         self._credentials = credentials
         self._context = None if credentials is None else client_context(credentials)
@@ -366,7 +374,7 @@ class TlsDialer:
             remote.on_closed = functools.partial(self._check_rejected, route, remote, local)
             await relay(remote, local)
         except Exception as error:  # a bug in one connection must not end the others
-            log.exception("dialer.connection.failed", target=route.target)
+            self._logger.exception("dialer.connection.failed", target=route.target)
             self._failed(route, error)
         finally:
             route.connections.remove(local)
@@ -439,7 +447,9 @@ class TlsDialer:
         while len(self._errors) > MAX_ROUTES:
             del self._errors[next(iter(self._errors))]
         if previous is None or previous.fault is not fault:
-            log.warning("dialer.connection.refused", target=route.target, reason=fault.value)
+            self._logger.warning(
+                "dialer.connection.refused", target=route.target, reason=fault.value
+            )
 
 
 async def _connect_tls(

@@ -44,6 +44,7 @@ from swarm.scheduler.model import (
     LeaseLostError,
     PlacementResult,
     Refusal,
+    Refusals,
     TaskPlacement,
     WatchKind,
     WatchUpdate,
@@ -179,8 +180,8 @@ class SchedulerClient:
         *,
         request_id: str = "",
         lease: Lease | None = None,
-    ) -> tuple[Refusal, ...]:
-        """Advance the desired state of tasks, and return any refusals.
+    ) -> Refusals:
+        """Advance the desired state of tasks. Return any refusals, with the change's ``version``.
 
         The exceptions are those of :meth:`create_tasks`.
         """
@@ -190,7 +191,9 @@ class SchedulerClient:
             desired_state=int(state),  # type: ignore[arg-type]  # same numbers
         )
         answer = await self._call_if(Conditions(lease=lease), "SetDesiredState", request)
-        return tuple(codec.decode(Refusal, refusal) for refusal in answer.refused)
+        refusals = Refusals(codec.decode(Refusal, refusal) for refusal in answer.refused)
+        refusals.version = answer.version
+        return refusals
 
     async def release(
         self,
@@ -447,22 +450,26 @@ async def connect(
     Raises:
         HostError: the credentials cannot be loaded.
     """
-    dialer = TlsDialer(directory=directory, credentials=credentials)
+    dialer = TlsDialer(directory=directory, credentials=credentials, logger=log)
 
     def open_channel(target: str) -> grpc.aio.Channel:
         return dialer.channel(target, options=(*_CHANNEL_OPTIONS, *_KEEPALIVE))
 
-    async with asyncio.TaskGroup() as group:
-        running = group.create_task(dialer.run())
-        client = SchedulerClient(targets, open_channel, call_timeout=call_timeout)
+    client = SchedulerClient(targets, open_channel, call_timeout=call_timeout)
+    # A TaskGroup would wrap the exceptions of the caller's block in an ExceptionGroup.
+    running = asyncio.create_task(dialer.run())
+    try:
+        async with keep_renewed(credentials, client.renew_certificate, dialer.reload):
+            yield client
+    finally:
         try:
-            async with keep_renewed(credentials, client.renew_certificate, dialer.reload):
-                yield client
-        finally:
             await client.close()
+        finally:
             running.cancel()
-            with suppress(asyncio.CancelledError):
-                await asyncio.shield(asyncio.gather(running, return_exceptions=True))
+            await asyncio.wait([running])
+            dialer.close()  # The task may have been cancelled before it began.
+            if not running.cancelled():
+                log.error("the connections have failed", exc_info=running.exception())
 
 
 @renamed_arguments(patience="call_timeout")

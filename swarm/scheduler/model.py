@@ -240,3 +240,10 @@ class WatchUpdate:
     changes: tuple[WatchChange, ...] = ()
     allocations: tuple[Allocation, ...] = ()
     events: tuple[Event, ...] = ()
+
+
+class Refusals(tuple[Refusal, ...]):  # noqa: SLOT001  # A tuple's subclass cannot have slots.
+    """The refused parts of a change. It is empty if the whole change was made."""
+
+    version: int = 0
+    """The store version that includes the change."""

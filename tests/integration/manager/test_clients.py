@@ -17,8 +17,15 @@ from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
 from swarm.errors import PermissionDeniedError, SwarmError
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import Credentials
-from swarm.model import Annotations, GenericRuntimeSpec, ReplicatedService, ServiceSpec, TaskSpec
-from swarm.scheduler import TaskPlacement, connect, load_credentials, load_managers
+from swarm.model import (
+    Annotations,
+    GenericRuntimeSpec,
+    ReplicatedService,
+    ServiceSpec,
+    TaskSpec,
+    TaskState,
+)
+from swarm.scheduler import TaskPlacement, connect, connect_local, load_credentials, load_managers
 from swarm.scheduler.client import SchedulerClient
 from swarmctl.cli.main import invoke
 
@@ -66,6 +73,32 @@ async def client(swarm: Any, short_dir: Path) -> AsyncIterator[SchedulerClient]:
         yield made
 
 
+@pytest.mark.parametrize("error", [SwarmError("no"), TimeoutError(), asyncio.CancelledError()])
+async def test_an_exception_leaves_every_block_unchanged(swarm, short_dir, error):
+    credentials = await issue(swarm, "scheduler")
+    with pytest.raises(type(error)) as raised:
+        async with (
+            connect_local(short_dir / "unused"),
+            connect([swarm.target], credentials, directory=short_dir / "s") as client,
+            client.lease("web"),
+        ):
+            raise error
+    assert raised.value is error
+    assert not list((short_dir / "s").iterdir())
+
+
+async def test_a_refused_connection_goes_to_the_documented_logger(swarm, short_dir, caplog):
+    credentials = await issue(swarm, "scheduler")
+    await swarm.stop()
+    with pytest.raises(SwarmError):
+        async with connect(
+            [swarm.target], credentials, directory=short_dir / "s", call_timeout=1
+        ) as client:
+            await client.nodes()
+    (record,) = (each for each in caplog.records if each.name == "swarm.scheduler")
+    assert swarm.target in record.getMessage()
+
+
 async def test_only_certificates_for_deployment_allow_to_create_services(
     swarm: Any, short_dir: Path
 ) -> None:
@@ -86,6 +119,9 @@ async def test_a_certificate_for_deployment_allows_the_scheduler_api(
         [TaskPlacement(node_id=engine.node_id, service_id=web.id, slot=1)], atomic=True
     )
     assert answer.committed
+    refusals = await client.set_desired_state([answer.placed[0].task_id], TaskState.SHUTDOWN)
+    assert refusals == ()
+    assert answer.version < refusals.version <= swarm.manager.store.index
     assert {node.id for node in await client.nodes()} == {n.id for n in swarm.view.nodes.all()}
     assert [network.spec.annotations.name for network in await client.networks()] == ["ingress"]
     await client.remove_service(web.id)
