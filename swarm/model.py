@@ -557,6 +557,7 @@ class ClientCertificate:
     deploy: bool = False
     docker: str = ""
     no_renew: bool = False
+    root_digest: str = ""
 
 
 # Specs

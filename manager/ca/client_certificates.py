@@ -5,6 +5,7 @@ A revoked certificate is refused by its common name, like the certificate of a r
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -101,9 +102,31 @@ def issue_client_certificate(
         deploy=deploy,
         docker=docker,
         no_renew=no_renew,
+        root_digest=_signing_root_digest(cluster),
     )
     tx.update(replace(cluster, client_certificates=(*valid, client)))
     return client, chain
+
+
+def names_with_replaced_root(cluster: Cluster) -> list[str]:
+    """Return the names of the client certificates that a root rotation has ended, or will end."""
+    signing = _signing_root_digest(cluster)
+    return [record.name for record in with_root_digests(cluster) if record.root_digest != signing]
+
+
+def with_root_digests(cluster: Cluster) -> tuple[ClientCertificate, ...]:
+    """Return the records of the client certificates, each with the digest of its root."""
+    # Compatibility with 0.8 and earlier: their records lack it, so assume the current root.
+    current = hashlib.sha256(cluster.root_ca.ca_cert).hexdigest()
+    return tuple(
+        replace(record, root_digest=record.root_digest or current)
+        for record in cluster.client_certificates
+    )
+
+
+def _signing_root_digest(cluster: Cluster) -> str:
+    root = cluster.root_ca.root_rotation or cluster.root_ca
+    return hashlib.sha256(root.ca_cert).hexdigest()
 
 
 def renew_client_certificate(tx: Transaction, caller: Identity | None, cert_pem: bytes) -> bytes:

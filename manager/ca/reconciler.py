@@ -8,6 +8,7 @@ from typing import Final
 
 import structlog
 
+from manager.ca.client_certificates import with_root_digests
 from manager.ca.rotation import (
     BATCH_INTERVAL,
     finish_rotation,
@@ -77,5 +78,5 @@ def _finish(tx: Transaction) -> bool:
     if root.root_rotation is None or next_step(root, tx.nodes.all(), tx.now).remaining:
         return False
     new = finish_rotation(root, secrets.token_bytes, fips=cluster.fips)
-    tx.update(replace(cluster, root_ca=new))
+    tx.update(replace(cluster, root_ca=new, client_certificates=with_root_digests(cluster)))
     return True

@@ -17,6 +17,7 @@ from manager.ca.client_certificates import (
     DEFAULT_VALIDITY,
     issue_client_certificate,
     issue_server_certificate,
+    names_with_replaced_root,
     renew_client_certificate,
     revoke_client_certificate,
 )
@@ -215,8 +216,11 @@ class ClientCertificates:
     async def ListClientCertificates(
         self, request: scheduler_pb2.ListClientCertificatesRequest, caller: Caller
     ) -> scheduler_pb2.ListClientCertificatesResponse:
-        clients = (await self._client.read()).clusters.only().client_certificates
-        return scheduler_pb2.ListClientCertificatesResponse(clients=map(codec.encode, clients))
+        cluster = (await self._client.read()).clusters.only()
+        return scheduler_pb2.ListClientCertificatesResponse(
+            clients=map(codec.encode, cluster.client_certificates),
+            with_replaced_root=names_with_replaced_root(cluster),
+        )
 
     async def RevokeClientCertificate(
         self, request: scheduler_pb2.RevokeClientCertificateRequest, caller: Caller

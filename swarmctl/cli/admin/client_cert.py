@@ -44,7 +44,11 @@ def client_cert() -> None:
 @click.argument("name")
 @option("-o, --out", "Directory for the certificate and its key (default: ./NAME)", type=DIRECTORY)
 @option(
-    "--expiry", "Validity period (default: 90 days)", type=DURATION, default=0, show_default=False
+    "--expiry",
+    "Validity period, from one hour to one year (default: 90 days)",
+    type=DURATION,
+    default=0,
+    show_default=False,
 )
 @flag("--deploy", "Also allow creating services, and thus running any command on any node")
 @option(
@@ -125,6 +129,12 @@ def ls(client: Client, options: ListOptions) -> None:
             }
         )
     options.print(rows, _COLUMNS, key="Name")
+    for name in sorted(answer.with_replaced_root):
+        click.echo(
+            f"Warning: {name} belongs to an old root CA, and does not work once the rotation has "
+            "finished. Revoke it, and create it again.",
+            err=True,
+        )
 
 
 @client_cert.command()

@@ -10,7 +10,9 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from integration.manager.test_clients import issue
 
+from manager.ca.client_certificates import names_with_replaced_root
 from swarm.api.docker.swarmkit import ca_pb2, ca_pb2_grpc, control_pb2, types_pb2
 from swarm.identity import authority, certs
 from swarm.identity.authority import new_root
@@ -170,7 +172,10 @@ async def test_a_rotation_from_end_to_end(fleet: Fleet, code_of: Any) -> None:
         control_pb2.RemoveNodeRequest(node_id=stranger.node_id, force=True)
     )
     members = list(fleet._tasks)
+    await issue(swarm, "before")
+    assert names_with_replaced_root(swarm.cluster) == []
     await fleet.rotate()
+    await issue(swarm, "during")
     shown = await fleet.shown()
     assert shown.root_ca.ca_key == b""
     assert shown.root_ca.root_rotation.ca_key == b""
@@ -178,6 +183,7 @@ async def test_a_rotation_from_end_to_end(fleet: Fleet, code_of: Any) -> None:
     after = swarm.cluster.root_ca
     assert after.ca_cert != before.ca_cert
     assert after.last_forced_rotation == 1
+    assert names_with_replaced_root(swarm.cluster) == ["before"]
     async with asyncio.timeout(DEADLINE):
         while not all(m.roots[-1] == after.ca_cert for m in members):  # noqa: ASYNC110  # of the fakes
             await asyncio.sleep(0.02)
