@@ -61,7 +61,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     for name, stalls in sorted(facts.stalls.items()):
         yield from judge_stalls(name, stalls)
     if facts.outage:
-        fix = "start the other managers, or see docs/operations/managers.md"
+        fix = "repair or start every manager that is not running; see docs/operations/managers.md"
         title = "the state of the cluster cannot be read"
         yield replace(failed("cluster", facts.outage, fix), title=title)
     elif facts.nodes:
