@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 from swarm.errors import PreconditionError, StaleError, UnavailableError
 
@@ -166,6 +166,13 @@ class Log(ReplicatedLog, Protocol):
         ``old`` is the previous unlock key. Files that are already in the requested state are left
         alone.
         """
+
+
+NewHistory: TypeAlias = Callable[[int, bytes], tuple[int, bytes]]
+"""Maps the index and snapshot that survive a loss of entries to those with which the log continues.
+
+The new index is higher than those of the lost entries.
+"""
 
 
 class StateMachine(Protocol):

@@ -6,6 +6,7 @@ import contextlib
 import ipaddress
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from ipaddress import ip_interface
 from typing import Final
 
 import structlog
@@ -76,6 +77,7 @@ class LocalNetwork:
         self.cache = cache
         self.ingress = False
         self.awaited = 0
+        self._vtep = vtep
         self._own_changed = own_changed
         self._exposures: dict[str, Exposure] = {}
         self._withdrawn: set[str] = set()
@@ -159,8 +161,19 @@ class LocalNetwork:
         return routes
 
     def is_outdated_by(self, network: Network) -> bool:
-        """Return whether ``network`` is a newer version than the one in use."""
-        return network.meta.version.index > self.network.meta.version.index
+        """Return whether ``network`` should replace the version that is in use.
+
+        After a restore, a newer version can lack a subnet that was added since the backup. It has
+        to wait until no local endpoint has an address there.
+        """
+        if network.meta.version.index <= self.network.meta.version.index:
+            return False
+        overlay = overlay_network(network, self._vtep.version)
+        return all(
+            overlay.subnet_of(ip_interface(address).ip) is not None
+            for attachment in self.attachments.values()
+            for address in attachment.addresses
+        )
 
     def update(self, network: Network, overlay: OverlayNetwork) -> None:
         """Switch to a newer network object, and retry the gossip entries rejected so far."""

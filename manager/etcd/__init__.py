@@ -1,13 +1,13 @@
 """Keeps the managers' replicated log in etcd, for organisations that already run it.
 
-Implements :class:`manager.replication.Log`. Managers keep only their identity and etcd credentials;
+Implements :class:`manager.replication.Log`. Managers keep no entries on their own disks;
 the store is the same as with Raft. Everything in etcd is sealed with a key that only managers have.
 
 - Start with ``log``, which combines ``replica`` (entries and snapshots) and ``group`` (members,
   leases, leader).
 - ``layout`` has the keys and the transactions that change them.
 - ``client`` speaks etcd's protocol, ``access`` holds the address and credentials, and ``sealing``
-  encrypts.
+  encrypts. ``highest_index`` remembers how far the log went.
 
 How to use it::
 

@@ -110,7 +110,7 @@ class Layout:
         If the term has ended or the log has grown, it reads the entries after ``position`` instead.
         """
         return pb.TxnRequest(
-            compare=[self._leads(term), self._is_last(position)],
+            compare=[self.leads(term), self.is_last(position)],
             success=[
                 _put(self.entry(position.index + 1), sealed),
                 _put(self._head, sealed[-TAG_BYTES:]),
@@ -124,7 +124,7 @@ class Layout:
         It reports success, without entries, if ``position`` is the end of the log.
         """
         return pb.TxnRequest(
-            compare=[self._is_last(position)],
+            compare=[self.is_last(position)],
             failure=[self._entries_after(position), _get(self._head)],
         )
 
@@ -137,25 +137,41 @@ class Layout:
             )
         )
 
-    def _is_last(self, position: Position) -> pb.Compare:
+    def is_last(self, position: Position) -> pb.Compare:
+        """Return the condition that the log ends at ``position``."""
         if not position.tag:
             return pb.Compare(target=pb.Compare.VERSION, key=self._head, version=0)
         return pb.Compare(target=pb.Compare.VALUE, key=self._head, value=position.tag)
 
     # Snapshots
 
-    def put_part(self, term: int, index: int, number: int, sealed: bytes) -> pb.TxnRequest:
-        """Build a transaction that writes one part of a snapshot as the leader of ``term``.
+    def put_part(
+        self, condition: pb.Compare, index: int, number: int, sealed: bytes
+    ) -> pb.TxnRequest:
+        """Build a transaction that writes one part of a snapshot if a condition holds."""
+        return pb.TxnRequest(compare=[condition], success=[_put(self.part(index, number), sealed)])
 
-        Term 0 is for a log that has not been created yet.
+    def replace_log(self, end: Position, position: Position, manifest: bytes) -> pb.TxnRequest:
+        """Build a transaction that replaces the whole log with the snapshot at ``position``.
+
+        It fails unless the log still ends at ``end``.
         """
-        change = _put(self.part(index, number), sealed)
-        return self.as_leader(term, change) if term else self._if_new(change)
+        return pb.TxnRequest(
+            compare=[self.is_last(end)],
+            success=[
+                _put(self._snapshot, manifest),
+                _put(self._head, position.tag),
+                _put(self._writing, position.tag),
+                _delete(self.root + LOG, end_of(self.root + LOG)),
+                _delete(self.part(0, 0), self.part(position.index, 0)),
+                _delete(self.part(position.index + 1, 0), end_of(self.root + b"snapshot/")),
+            ],
+        )
 
     def begin_snapshot(self, term: int, position: Position) -> pb.TxnRequest:
         """Build a transaction that starts a snapshot, if ``position`` is the end of the log."""
         return pb.TxnRequest(
-            compare=[self._leads(term), self._is_last(position)],
+            compare=[self.leads(term), self.is_last(position)],
             success=[_put(self._writing, position.tag)],
         )
 
@@ -170,7 +186,7 @@ class Layout:
         """
         announced = pb.Compare(target=pb.Compare.VALUE, key=self._writing, value=position.tag)
         return pb.TxnRequest(
-            compare=[self._leads(term), announced],
+            compare=[self.leads(term), announced],
             success=[
                 _put(self._snapshot, sealed),
                 _delete(self.entry(0), self.entry(max(position.index - trailing, 0))),
@@ -226,7 +242,7 @@ class Layout:
         A previous term of 0 means that there is no leader.
         """
         return pb.TxnRequest(
-            compare=[self._leads(previous), _exists(self.member(raft_id))],
+            compare=[self.leads(previous), _exists(self.member(raft_id))],
             success=[_put(self._leader, b"%x" % raft_id, lease)],
         )
 
@@ -240,16 +256,16 @@ class Layout:
         changes = [_put(self._created, nonce), *map(self.put_member, members)]
         if snapshot:
             changes += [_put(self._snapshot, snapshot), _put(self._head, position.tag)]
-        return self._if_new(*changes)
+        return pb.TxnRequest(compare=[self.is_new()], success=changes)
 
     def is_created_with(self, nonce: bytes) -> pb.TxnRequest:
         """Build a transaction that succeeds if the log was created with ``nonce``."""
         same = pb.Compare(target=pb.Compare.VALUE, key=self._created, value=nonce)
         return pb.TxnRequest(compare=[same])
 
-    def _if_new(self, *changes: pb.RequestOp) -> pb.TxnRequest:
-        is_new = pb.Compare(target=pb.Compare.VERSION, key=self._created, version=0)
-        return pb.TxnRequest(compare=[is_new], success=changes)
+    def is_new(self) -> pb.Compare:
+        """Return the condition that the log has not been created."""
+        return pb.Compare(target=pb.Compare.VERSION, key=self._created, version=0)
 
     def found_anew(self, only: LogMember) -> pb.TxnRequest:
         """Build a transaction that clears the leader and makes ``only`` the sole member."""
@@ -273,9 +289,10 @@ class Layout:
 
     def as_leader(self, term: int, *changes: pb.RequestOp) -> pb.TxnRequest:
         """Build a transaction that applies ``changes`` only if ``term`` is still current."""
-        return pb.TxnRequest(compare=[self._leads(term)], success=changes)
+        return pb.TxnRequest(compare=[self.leads(term)], success=changes)
 
-    def _leads(self, term: int) -> pb.Compare:
+    def leads(self, term: int) -> pb.Compare:
+        """Return the condition that ``term`` is the current one."""
         return pb.Compare(target=pb.Compare.MOD, key=self._leader, mod_revision=term)
 
 

@@ -13,6 +13,7 @@ import structlog
 from manager.etcd.access import EtcdAccess, EtcdAddress, EtcdState, is_locked
 from manager.etcd.client import EtcdClient, EtcdRefusedError, EtcdUnavailableError
 from manager.etcd.group import SILENCE_SECONDS, WORKS, Group
+from manager.etcd.highest_index import SAVE_SECONDS, HighestIndexFile
 from manager.etcd.layout import LOG, Layout, Position
 from manager.etcd.replica import MAX_SNAPSHOT_BYTES, Replica, write_parts
 from manager.etcd.sealing import TAG_BYTES
@@ -20,6 +21,7 @@ from manager.replication import (
     LogIdentity,
     LogMember,
     LogStatus,
+    NewHistory,
     NotLeaderError,
     QuorumLostError,
     SavedState,
@@ -46,6 +48,7 @@ class EtcdLog:
         directory: where the state is stored.
         addr: ``host:port`` of this manager.
         machine: applies the entries.
+        new_history: continues the state if etcd has lost entries.
         has_ended: see :class:`manager.etcd.group.Group`.
         snapshot_entries: the number of applied entries that triggers a snapshot, or a function that
             returns it.
@@ -59,6 +62,7 @@ class EtcdLog:
         directory: Path,
         addr: str,
         machine: StateMachine,
+        new_history: NewHistory,
         has_ended: Callable[[str], Awaitable[bool]],
         snapshot_entries: int | Callable[[], int],
         force_new_group: bool = False,
@@ -73,7 +77,8 @@ class EtcdLog:
         self._force_new_group = force_new_group
         self._client = EtcdClient(state.access)
         self._layout = layout_of(state.access, identity)
-        self._replica = Replica(self._client, self._layout, state.access.key, machine)
+        self._replica = Replica(self._client, self._layout, state.access.key, machine, new_history)
+        self._highest_index = HighestIndexFile(directory, state.access.log_id)
         self._group = Group(
             self._client,
             self._layout,
@@ -97,12 +102,14 @@ class EtcdLog:
     async def run(self) -> None:
         """Follow the log in etcd and take part in leader elections until cancelled."""
         try:
+            self._replica.highest_index = await self._highest_index.load()
             if self._force_new_group:
                 await self._client.transact(self._layout.found_anew(self._member), CREATE_SECONDS)
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._serve_reads())
                 tasks.create_task(self._watch())
                 tasks.create_task(self._take_snapshots())
+                tasks.create_task(self._save_highest_index())
                 tasks.create_task(self._group.run())
         except BaseExceptionGroup as group:
             self._stopped = first_exception(group)
@@ -130,6 +137,12 @@ class EtcdLog:
                 await self.transfer_leadership()
             except SwarmError as error:
                 log.info("leader.not_transferred", detail=str(error))
+        await self._highest_index.save(self._replica.highest_index)
+
+    async def _save_highest_index(self) -> None:
+        while True:
+            await asyncio.sleep(SAVE_SECONDS)
+            await self._highest_index.save(self._replica.highest_index)
 
     async def _watch(self) -> None:
         """Watch etcd and apply new log entries as they arrive."""
@@ -354,7 +367,13 @@ async def create_log(
         if saved is not None:
             position = Position(index=saved.index, tag=secrets.token_bytes(TAG_BYTES))
             manifest = await write_parts(
-                client, layout, state.access.key, 0, position, saved.snapshot, within=CREATE_SECONDS
+                client,
+                layout,
+                state.access.key,
+                layout.is_new(),
+                position,
+                saved.snapshot,
+                within=CREATE_SECONDS,
             )
         # The request also fails if the client has repeated it, and the first attempt took effect.
         nonce = secrets.token_bytes(TAG_BYTES)

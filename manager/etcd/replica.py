@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import secrets
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
@@ -14,7 +15,13 @@ import structlog
 from manager.etcd.client import EtcdClient, EtcdRefusedError, EtcdUnavailableError
 from manager.etcd.layout import Layout, Position
 from manager.etcd.sealing import TAG_BYTES, SealError, seal, unseal
-from manager.replication import DroppedError, NotLeaderError, QuorumLostError, StateMachine
+from manager.replication import (
+    DroppedError,
+    NewHistory,
+    NotLeaderError,
+    QuorumLostError,
+    StateMachine,
+)
 from swarm.api.overswarm.etcd import rpc_pb2 as pb
 from swarm.errors import HostError, InvariantError, SwarmError, UnavailableError
 
@@ -44,9 +51,16 @@ class Replica:
     """Applies the log in etcd to the state machine. ``position`` is the last applied entry."""
 
     def __init__(
-        self, client: EtcdClient, layout: Layout, key: bytes, machine: StateMachine
+        self,
+        client: EtcdClient,
+        layout: Layout,
+        key: bytes,
+        machine: StateMachine,
+        new_history: NewHistory,
     ) -> None:
         self.position = Position()
+        self.highest_index = 0
+        """The highest index ever applied. If the log ends before it, etcd has lost entries."""
         self.entries = 0
         """Number of entries applied since the last snapshot."""
         self.bytes = 0
@@ -55,6 +69,7 @@ class Replica:
         self._layout = layout
         self._key = key
         self._machine = machine
+        self._new_history = new_history
         self._proposal: _Proposal | None = None
         self._empty = machine.capture()()
 
@@ -84,6 +99,7 @@ class Replica:
         except SwarmError as error:
             failure = error
         self.position = Position(index=index, tag=tag)
+        self.highest_index = max(self.highest_index, index)
         self.entries += 1
         self.bytes += len(data)
         proposal = self._proposal
@@ -101,6 +117,31 @@ class Replica:
             EtcdUnavailableError, EtcdRefusedError: see :class:`manager.etcd.client.EtcdClient`.
             HostError: the log is damaged.
         """
+        index = await self._read_to_end(within)
+        while self.position.index < self.highest_index:
+            await self._skip_lost_indexes(within)
+            index = await self._read_to_end(within)
+        return index
+
+    async def _skip_lost_indexes(self, within: float) -> None:
+        """Continue the log after the entries that etcd has lost, so that no index is used twice.
+
+        Any manager may do this. It has no effect if another one changes the log first.
+        """
+        end, layout = self.position, self._layout
+        log.warning("log.entries_lost", last_index=end.index, applied=self.highest_index)
+        surviving = await asyncio.to_thread(self._machine.capture())
+        index, data = await asyncio.to_thread(self._new_history, self.highest_index, surviving)
+        position = Position(index=index, tag=secrets.token_bytes(TAG_BYTES))
+        try:
+            manifest = await write_parts(
+                self._client, layout, self._key, layout.is_last(end), position, data, within=within
+            )
+        except NotLeaderError:
+            return
+        await self._client.transact(layout.replace_log(end, position, manifest), within)
+
+    async def _read_to_end(self, within: float) -> int:
         loaded: Position | None = None
         while True:
             position = self.position
@@ -148,6 +189,7 @@ class Replica:
                 raise UnavailableError("the snapshot in etcd changed while it was read")
         self._machine.restore(position.index, data)
         self.position = position
+        self.highest_index = max(self.highest_index, position.index)
         self.entries = 0
         self.bytes = 0
         log.info("log.snapshot_loaded", index=position.index, bytes=len(data))
@@ -182,6 +224,8 @@ class Replica:
         Only one task at a time may call this. The errors are those of ``ReplicatedLog.propose``.
         """
         position = self.position
+        if position.index < self.highest_index:
+            raise DroppedError("The log is being read from etcd again; try again.")
         sealed = seal(self._key, self._associated_data(position), data)
         proposal = self._proposal = _Proposal(tag=sealed[-TAG_BYTES:])
         response = pb.TxnResponse()
@@ -230,7 +274,13 @@ class Replica:
                 raise NotLeaderError
         data = await asyncio.to_thread(encode)
         manifest = await write_parts(
-            self._client, self._layout, self._key, term, position, data, within=within
+            self._client,
+            self._layout,
+            self._key,
+            self._layout.leads(term),
+            position,
+            data,
+            within=within,
         )
         request = self._layout.put_snapshot(term, position, TRAILING_ENTRIES, manifest)
         if not (await self._client.transact(request, within)).succeeded:
@@ -242,7 +292,7 @@ async def write_parts(
     client: EtcdClient,
     layout: Layout,
     key: bytes,
-    term: int,
+    condition: pb.Compare,
     position: Position,
     data: bytes,
     *,
@@ -250,16 +300,16 @@ async def write_parts(
 ) -> bytes:
     """Write a snapshot's parts to etcd, and return the encrypted manifest that commits it.
 
-    ``term`` is as in ``Layout.put_part``, and ``within`` limits each request.
+    ``condition`` must hold for each request, and ``within`` limits its duration.
 
     Raises:
-        NotLeaderError: another manager leads, or the log exists already.
+        NotLeaderError: the condition does not hold.
         EtcdUnavailableError, EtcdRefusedError: see :class:`manager.etcd.client.EtcdClient`.
     """
     count = 0
     for number, part in enumerate(_parts(data)):
         sealed = seal(key, layout.part(position.index, number), part)
-        request = layout.put_part(term, position.index, number, sealed)
+        request = layout.put_part(condition, position.index, number, sealed)
         if not (await client.transact(request, within)).succeeded:
             raise NotLeaderError
         count += 1

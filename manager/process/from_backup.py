@@ -7,6 +7,7 @@ workers, as after ``swarm init --force-new-cluster``.
 from __future__ import annotations
 
 import secrets
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from manager.cluster.nodes import create_node, demote_lost_managers
 from manager.cluster.restore import mark_unseen_nodes, skip_used_addresses, skip_used_key_times
 from manager.config import ManagerConfig
 from manager.replication import SavedState
-from manager.store import Store, Transaction
+from manager.store import Store, Transaction, begin_new_history
 from swarm.api.overswarm.v1 import backup_pb2
 from swarm.errors import HostError, WireError
 from swarm.identity.certs import Identity
@@ -42,12 +43,12 @@ def read_backup(path: Path) -> SavedState:
     clusters = store.view.clusters.all()
     if len(clusters) != 1:
         raise WireError("the backup does not contain a cluster")
-    snapshot = state.snapshot
+    index, snapshot = state.index, state.snapshot
     if not state.node_id:  # otherwise this is a migration, whose state is current
         skip_used_addresses(store.view)
-        snapshot = store.snapshot()
+        index, snapshot = begin_new_history(index, store.snapshot(), time.time_ns())
     return SavedState(
-        cluster_id=clusters[0].id, index=state.index, snapshot=snapshot, node_id=state.node_id
+        cluster_id=clusters[0].id, index=index, snapshot=snapshot, node_id=state.node_id
     )
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -29,8 +31,10 @@ from manager.raft import (
     RaftStorage,
     RaftThread,
     RaftTransport,
+    force_new_group,
 )
 from manager.replication import Log, LogIdentity, LogMember, SavedState, StateMachine
+from manager.store import Store, begin_new_history
 from swarm.contract import ETCD_CERTIFICATES, ETCD_STATE
 from swarm.net.dialer import TlsDialer
 from swarm.util.disk import on_disk
@@ -80,7 +84,14 @@ class LogOpener:
             return self._etcd(await on_disk(self._load_etcd, unlock_key))
         if not await on_disk(RaftStorage.exists, self._directory):
             return None
-        return self._raft(await on_disk(open_raft_state, self._directory, unlock_key))
+        return self._raft(await on_disk(self._open_raft, unlock_key))
+
+    def _open_raft(self, unlock_key: bytes | None) -> RaftStorage:
+        if self._config.force_new_cluster:
+            with closing(open_raft_state(self._directory, unlock_key)) as storage:
+                member = self._member(storage.identity)
+                force_new_group(storage, member, Store(clock_ns=time.time_ns), _new_history)
+        return open_raft_state(self._directory, unlock_key)
 
     async def create(self) -> OpenedLog:
         """Create the log of a new swarm."""
@@ -127,7 +138,6 @@ class LogOpener:
                 node_id=identity.node_id,
                 addr=config.advertise_addr,
                 bootstrap=config.mode is Mode.INIT,
-                force_new_group=config.force_new_cluster,
             ),
             storage=storage,
             transport=transport,
@@ -176,8 +186,13 @@ class LogOpener:
             directory=self._directory,
             addr=self._config.advertise_addr,
             machine=self._machine,
+            new_history=_new_history,
             has_ended=partial(has_ended, self._dialer),
             snapshot_entries=lambda: self.snapshot_interval,
             force_new_group=self._config.force_new_cluster,
         )
         return OpenedLog(log=log, identity=state.identity)
+
+
+def _new_history(index: int, snapshot: bytes) -> tuple[int, bytes]:
+    return begin_new_history(index, snapshot, time.time_ns())

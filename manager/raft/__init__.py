@@ -49,6 +49,7 @@ from manager.raft.keys import is_locked, rewrap
 from manager.raft.membership import RaftMembership
 from manager.raft.messages import RaftSnapshot
 from manager.raft.node import RaftNode, RaftStatus
+from manager.raft.recovery import force_new_group
 from manager.raft.storage import DATABASE, KEY_FILE, RaftStorage
 from manager.raft.thread import RaftThread
 from manager.raft.transport import RaftTransport
@@ -76,6 +77,7 @@ __all__ = [
     "RaftTransport",
     "StateLostError",
     "StorageError",
+    "force_new_group",
     "is_locked",
     "rewrap",
 ]

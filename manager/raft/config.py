@@ -78,8 +78,6 @@ class RaftNodeConfig:
 
     Only the first manager does this. The others wait until a leader adds them.
     """
-    force_new_group: bool = False
-    """Whether to recover from a lost quorum by removing all other members from the group."""
     tick_seconds: float = timing.RAFT_TICK
     """Duration of one tick of Raft's logical clock, in seconds."""
     heartbeat_ticks: int = 1

@@ -162,10 +162,6 @@ class RaftCore:
         if stored.empty and self.config.bootstrap:
             self.term = 1
             self._append_membership(RaftMembership(members={self.id: own}))
-        elif self.config.force_new_group and self.log.membership.members:
-            self.term += 1
-            self.vote = None
-            self._append_membership(self.log.membership.reduced_to(own))
         if stored.snapshot.index:
             self._restore = stored.snapshot
         self.removed = self.id in self.log.committed_membership.removed

@@ -177,6 +177,7 @@ class Watches:
                                 await self._client.read_barrier()
                     except StaleError:
                         since = 0  # The watcher fell behind, or a snapshot replaced the state.
+                        await self._client.read_barrier()  # That snapshot may be an old one.
         finally:
             self._open -= 1
 

@@ -25,7 +25,7 @@ when it is applied. ``docs/internals/raft.md`` explains the guarantees.
 Start reading in ``store``, which batches writes. Below it are ``watch``, ``machine`` (applies log
 entries), ``transaction``, ``limits``, ``state`` (all objects), ``log_format``, ``claims``,
 ``addresses``, ``receipts``, ``tables`` and ``undo``. ``next_log`` builds the initial state for a
-move to another log.
+move to another log, and ``recovery`` the one after a loss of history.
 """
 
 from manager.store.addresses import Address, AddressPool, Subnet, parse_address, parse_subnet
@@ -34,6 +34,7 @@ from manager.store.limits import TooLargeError
 from manager.store.log_format import MAX_CHANGES, StoreAction
 from manager.store.machine import RepeatedError
 from manager.store.next_log import state_for_next_log
+from manager.store.recovery import begin_new_history
 from manager.store.store import Store
 from manager.store.tables import ObjectTable, StoredLease, StoreObject, TableId, name_of
 from manager.store.transaction import Transaction, View
@@ -60,6 +61,7 @@ __all__ = [
     "Transaction",
     "View",
     "Watch",
+    "begin_new_history",
     "holds_addresses",
     "name_of",
     "parse_address",

@@ -141,7 +141,8 @@ class StoreMachine:
         """
         if index <= self.index:
             raise InvariantError(f"entry {index} arrives after entry {self.index}")
-        self.index = index
+        if not self._is_log_closed():  # Otherwise, the next log will use this index again.
+            self.index = index
         entry = _AppliedEntry(index)
         log_format, transactions = read_entry(data)
         self.state.format = max(self.state.format, log_format)
@@ -152,6 +153,10 @@ class StoreMachine:
         time = max((transaction.time for transaction in transactions), default=0)
         return EntryResult(errors=tuple(errors), changes=tuple(entry.changes), time=time)
 
+    def _is_log_closed(self) -> bool:
+        """Return whether the managers are moving to another log."""
+        return any(cluster.log_move is not None for cluster in self.state.clusters.all())
+
     def _apply_transaction(
         self, entry: _AppliedEntry, number: int, transaction: StoreTransaction
     ) -> SwarmError | None:
@@ -161,7 +166,7 @@ class StoreMachine:
         repeated = self.find_repeated(transaction.request_id)
         if repeated is not None:
             return repeated
-        if any(cluster.log_move is not None for cluster in self.state.clusters.all()):
+        if self._is_log_closed():
             # Do not record this outcome, so that all managers take the same state to the next log.
             return DroppedError("The managers are moving to another log; try again.")
         undo = UndoLog()

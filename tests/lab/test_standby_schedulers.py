@@ -18,7 +18,7 @@ from support.lab.asking import EXAMPLE
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.lab.majority import leader_of
-from support.lab.releases import Release, upgrade
+from support.lab.releases import LAST, Release, downgrade, upgrade
 from support.waiting import eventually
 
 from swarm.api.overswarm.v1 import scheduler_pb2 as pb
@@ -212,6 +212,52 @@ def test_every_slot_is_refilled_and_never_has_two_live_tasks(tmp_path_factory):
             assert len(set(live.values())) == len(live), live
         eventually(lambda: len(cluster.swarm("w1", "ps", "-q").split()), len(SLOTS))
         assert [copy.process.poll() for copy in trial.copies] == [None, None]
+
+
+def test_both_examples_keep_scheduling_through_restores(tmp_path_factory):
+    """The Python one also runs with the last release's library, which then opens the cluster."""
+    folder = tmp_path_factory.mktemp("r")
+    release = Release.extract(LAST, folder / "release")
+    commands = {
+        "nodejs": (*node_scheduler.install(folder / "example"), "--lease-seconds=4"),
+        "python": (sys.executable, str(EXAMPLE), "--lease-seconds=4"),
+        "earlier": (*release.python, "deploy/examples/spread.py"),
+    }
+    (folder / "passphrase").write_text("correct horse battery")
+    backup = (str(folder / "backup"), f"--passphrase-file={folder / 'passphrase'}")
+    with clean_lab("stbr") as lab, contextlib.ExitStack() as stack:
+        lab.up(managers=1, workers=0)
+        cluster, trial, programs = Cluster(lab), Trial(lab, ()), []
+
+        def running():
+            tasks = trial.ask(lambda client: client.tasks())
+            return [t for t in tasks if t.status.state is t.desired_state is TaskState.RUNNING]
+
+        def replace_all_tasks():
+            for _ in range(2):
+                for task in running():
+                    trial.vacate(task)
+                eventually(lambda: len({task.service_id for task in running()}), len(commands))
+
+        for name, command in commands.items():
+            cluster.swarm("m1", "service", "create", "--detach", f"--name={name}", *SERVICE[2:])
+            options = f"--service={name}", "--cert"
+            programs.append(Program(cluster, folder / name, *command, *options))
+        cluster.swarm("m1", "backup", *backup)
+        for program in programs:
+            program.start()
+            stack.callback(program.kill)
+        replace_all_tasks()
+        address = lab.state.require("m1").address
+        for _ in range(2):
+            cluster.swarm("m1", "leave", "--force")
+            cluster.swarm("m1", "restore", *backup, f"--advertise-addr={address}")
+            replace_all_tasks()
+        cluster.swarm("m1", "init", "--force-new-cluster")
+        replace_all_tasks()
+        downgrade(lab, "m1", release)
+        replace_all_tasks()
+        assert [program.process.poll() for program in programs] == [None] * len(commands)
 
 
 def test_request_ids_of_a_release_without_conditions_survive_the_upgrade(tmp_path):

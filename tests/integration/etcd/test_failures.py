@@ -215,9 +215,9 @@ async def test_without_etcd_every_answer_names_it(group: Group, tmp_path: Path) 
     await first.log.propose(b"b")
 
 
-@pytest.mark.release
-async def test_an_etcd_that_is_restored_from_a_backup(tmp_path: Path) -> None:
-    """What was written since is gone, and its indexes are used again. All managers notice it."""
+@pytest.mark.parametrize("are_stopped", [pytest.param(False, marks=pytest.mark.release), True])
+async def test_an_etcd_that_is_restored_from_a_backup(tmp_path: Path, are_stopped) -> None:
+    """What was written since is gone. All managers notice it, and no index is used again."""
     with running_etcd(1) as etcd:
         group = Group(etcd, tmp_path, snapshot_entries=20)
         first, second = await group.start(1), await group.start(2)
@@ -226,7 +226,11 @@ async def test_an_etcd_that_is_restored_from_a_backup(tmp_path: Path) -> None:
         backup = str(tmp_path / "backup")
         await asyncio.to_thread(etcd.ctl, "snapshot", "save", backup)
         for number in range(30):
-            await first.log.propose(b"lost%d" % number)
+            lost = await first.log.propose(b"lost%d" % number)
+        if are_stopped:
+            for manager in (second, first):
+                await manager.log.stop_gracefully()
+                await manager.stop()
         member = etcd.members[0]
         member.stop()
         data = member.directory / member.name
@@ -241,6 +245,9 @@ async def test_an_etcd_that_is_restored_from_a_backup(tmp_path: Path) -> None:
             etcd.ctl, "snapshot", "restore", backup, "--name", "m0", "--data-dir", str(data), *flags
         )
         member.start()
+        if are_stopped:
+            first, second = await group.start(1), await group.start(2)
+            assert await second.log.read_barrier() > lost
         outcome = ""
         while outcome != "done":
             outcome = await write(group, b"new")
@@ -249,4 +256,5 @@ async def test_an_etcd_that_is_restored_from_a_backup(tmp_path: Path) -> None:
         await until(lambda: second.machine.applied == first.machine.applied)
         assert first.machine.applied[:30] == wanted
         assert set(first.machine.applied[30:]) == {b"new"}
+        assert first.machine.index > lost
         await group.stop()

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from support.store.etcd_logs import new_history
+
 from manager.etcd.layout import Layout
 from manager.etcd.replica import Replica
 from manager.etcd.sealing import TAG_BYTES, seal
@@ -68,6 +70,6 @@ def _found(*kvs: pb.KeyValue) -> pb.ResponseOp:
 async def test_entries_of_a_lost_log_are_not_taken_for_the_latest_state() -> None:
     etcd, machine = RestoredEtcd(), Machine()
     client: Any = etcd
-    etcd.replica = Replica(client, LAYOUT, KEY, machine)
+    etcd.replica = Replica(client, LAYOUT, KEY, machine, new_history)
     assert await etcd.replica.catch_up(1) == 2
     assert machine.entries == [b"one", b"new"]

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from integration.manager.test_clients import spec
 from support.store.manager_groups import names
 
-from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc
+from swarm.api import codec
+from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
 from swarm.contract import BACKUP
+from swarm.errors import SwarmError
+from swarm.scheduler import ClusterState, Lease, LeaseLostError, SchedulerClient
 
 pytestmark = pytest.mark.long
 
@@ -36,3 +42,70 @@ async def test_a_restored_cluster_has_a_log_of_its_own(
     finally:
         await restored.close()
     assert "late" in await names(swarm)
+
+
+def client_of(manager):
+    return SchedulerClient(["manager"], lambda _: manager.local)
+
+
+async def assert_history_is_cut(client, lost, lease):
+    """Check what a client remembers: ``lost`` is a service from the lost history."""
+    cluster = ClusterState()
+    stream = client.watch(since=lost.meta.version.index)
+    while not cluster.version:
+        cluster.apply(await anext(stream))
+    await stream.aclose()
+    web = cluster.service("web")
+    assert lost.meta.version.index < web.meta.version.index <= cluster.version < 2**53
+    assert web.spec.task.force_update == 0
+    with pytest.raises(SwarmError, match="out of sequence"):
+        await client.update_service(lost, lost.spec)
+    with pytest.raises(LeaseLostError):
+        await client.release(["none"], lease=lease)
+    web = await redeploy(client, web)
+    assert web.spec_version.index > lost.spec_version.index
+    return web
+
+
+async def redeploy(client, service):
+    task = replace(service.spec.task, force_update=service.spec.task.force_update + 1)
+    return await client.update_service(service, replace(service.spec, task=task))
+
+
+async def prepare(manager):
+    """Return a new service and a lease."""
+    request = scheduler_pb2.AcquireLeaseRequest(name="web", duration_ns=600 * 10**9)
+    answer = await scheduler_pb2_grpc.SchedulerStub(manager.local).AcquireLease(request)
+    return await client_of(manager).create_service(spec("web")), codec.decode(Lease, answer.lease)
+
+
+async def test_versions_advance_each_time_that_a_backup_is_restored(swarm, make_swarm, short_dir):
+    web, lease = await prepare(swarm)
+    stub = backup_pb2_grpc.BackupsStub(swarm.local)
+    state = await stub.ExportState(backup_pb2.ExportStateRequest())
+    web = await redeploy(client_of(swarm), web)
+    for name in "ab":
+        restored = make_swarm(short_dir / name)
+        restored.settings = {"mode": "restore"}
+        (restored.state_dir / BACKUP).write_bytes(state.SerializeToString())
+        try:
+            await restored.start()
+            web = await assert_history_is_cut(client_of(restored), web, lease)
+        finally:
+            await restored.close()
+
+
+@pytest.mark.parametrize("log_settings", ["raft"], indirect=True)
+async def test_versions_advance_when_a_new_cluster_is_forced_from_an_old_state(swarm, short_dir):
+    web, lease = await prepare(swarm)
+    raft = swarm.state_dir / "raft"
+    await swarm.stop()
+    shutil.copytree(raft, short_dir / "behind")
+    await swarm.start()
+    web = await redeploy(client_of(swarm), web)
+    await swarm.stop()
+    shutil.rmtree(raft)
+    shutil.copytree(short_dir / "behind", raft)
+    swarm.settings = {**swarm.settings, "force_new_cluster": True}
+    await swarm.start()
+    await assert_history_is_cut(client_of(swarm), web, lease)

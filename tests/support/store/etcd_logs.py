@@ -81,11 +81,14 @@ class Group:
                 )
             )
         machine = Commands()
+        directory = self._directory / identity.node_id
+        directory.mkdir(parents=True, exist_ok=True)
         log = EtcdLog(
             state=state,
-            directory=self._directory,
+            directory=directory,
             addr=f"host{raft_id}:1",
             machine=machine,
+            new_history=new_history,
             has_ended=_never,
             snapshot_entries=self._snapshot_entries,
         )
@@ -112,6 +115,10 @@ class Group:
     @property
     def leader(self) -> Manager:
         return next(each for each in self.managers if not each.task.done() and each.leads)
+
+
+def new_history(index: int, snapshot: bytes) -> tuple[int, bytes]:
+    return index + 1000, snapshot
 
 
 async def _never(_: str) -> bool:

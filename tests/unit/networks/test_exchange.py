@@ -370,6 +370,19 @@ async def test_a_network_that_has_grown(world: SampleNode) -> None:
     assert world.run.networks() == [grown]
 
 
+async def test_a_restored_network_waits_for_the_endpoints_in_a_lost_subnet(world) -> None:
+    same = replace(network(), meta=Meta(version=Version(index=10**13)))
+    other = IPAMConfig(family=IPAMFamily.IPV4, subnet="10.0.8.0/22", gateway="10.0.8.1")
+    without_subnet = replace(same, ipam=replace(same.ipam, configs=(other,)))
+    async with world.start() as networks:
+        await networks.attach(request())
+        local = networks.local.by_id[same.id]
+        await networks.local.follow(without_subnet)
+        assert local.network == network()
+        await networks.local.follow(same)
+        assert local.network == same
+
+
 @pytest.mark.parametrize("holder", ["remote endpoint", "service", "local task"])
 async def test_an_address_that_is_given_away_is_noticed(world: SampleNode, holder: str) -> None:
     """That happens after a restore from a backup that lacks the address's owner."""

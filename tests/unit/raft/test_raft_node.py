@@ -7,7 +7,7 @@ import random
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ from manager.raft.events import RaftRole
 from manager.raft.messages import RaftMessage
 from manager.raft.node import RaftNode, RaftStatus
 from manager.raft.ready import StoredState, WriteBatch
+from manager.raft.recovery import force_new_group
 from manager.raft.storage import DATABASE, RaftStorage
 from manager.replication import LogIdentity, LogMember, QuorumLostError
 from swarm.errors import ConflictError, InvalidArgumentError, InvariantError, UnavailableError
@@ -338,7 +339,13 @@ async def test_disaster_recovery_creates_a_group_of_one(
         monkeypatch.setattr(_NoTransport, "update_members", lambda *_: None)
         monkeypatch.setattr(_NoTransport, "send", lambda *_: None)
         await node.add_member(raft_id=8, node_id="n8", addr="192.0.2.8:2377")
-    async with _running(tmp_path, replace(CONFIG, force_new_group=True)) as (node, machine, _):
+        with pytest.raises(ConflictError):
+            await node.propose(b"one")
+        own = node.status.members[7]
+    with closing(RaftStorage.open(tmp_path)) as storage:
+        force_new_group(storage, own, _WordList(), lambda _, data: (1000, data))
+    async with _running(tmp_path) as (node, machine, _):
+        assert machine.restored == 1000
         assert set(node.status.members) == {7}
         assert machine.words == ["one"]
         with pytest.raises(ConfChangeRejectedError) as caught:

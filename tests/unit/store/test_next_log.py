@@ -25,6 +25,7 @@ async def test_a_closed_log_takes_no_more_changes(running: Running) -> None:
         with pytest.raises(DroppedError, match="moving to another log"):
             await store.transact(lambda tx: tx.create(Network(id="late")))
         assert state_for_next_log(store) == state_for_next_log(other) == state
+        assert store.index < state.index  # or a watch would resume in the middle of the next log
     assert b"secret" not in state.snapshot
     restored = Store(clock_ns=lambda: 0)
     restored.restore(state.index, state.snapshot)
