@@ -485,6 +485,9 @@ class _Planner:
         if state is not None:
             self._restart(slot, head, state)
             return
+        if replaces and self._update.revives(slot, head) and not self._is_stranded(head):
+            self._replace(slot, head, SlotState())
+            return
         if replaces and slot.state.update is not None and slot.state.settled_at is None:
             slot.state = replace(slot.state, settled_at=self._now)  # no task will run here
         elif slot.kept is None and self._is_stranded(head):
@@ -612,7 +615,10 @@ class _Planner:
         if completed is None:
             survey.obstacle = awaited or handover.obstacle()
         else:
-            message = completed.message + left_out(self._view, survey.slots)
+            ending = left_out(self._view, survey.slots)
+            if is_global(service) and not (ending or survey.wanted or survey.frozen):
+                ending = " without a task, because no available node meets the constraints"
+            message = completed.message + ending
             service = replace(service, update_status=replace(completed, message=message))
         survey.old_version = find_old_version(self._view, service, survey, self._now)
         status = Update(service, self._now).explained(survey.obstacle, survey.old_version)

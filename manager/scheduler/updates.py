@@ -144,6 +144,16 @@ class Update:
         finished = (task for task in slot.tasks if has_outlasted(task, self.config.monitor))
         return any(is_current(self._service, task) for task in finished)
 
+    def revives(self, slot: Slot, head: Task) -> bool:
+        """Return whether a rollback gives a new task to a slot that its restart policy has ended.
+
+        Docker's rollback does so too. A program that has succeeded is not run again.
+        """
+        if not (self.is_rollback and self.is_active) or slot.is_outdated:
+            return False
+        is_earlier = (head.meta.created_at or 0) < self._id
+        return is_earlier and head.status.state is not TaskState.COMPLETE
+
     def must_retry(self, slot: Slot) -> bool:
         """Return whether a slot failed in an earlier update, which this one resumes."""
         return self.is_active and bool(slot.state.failed_task) and not self._is_member(slot)

@@ -4,9 +4,11 @@ from dataclasses import replace
 
 import pytest
 from support.managers.scheduling.clients import findings, poll, reported
-from support.managers.scheduling.queries import deploy, running, seconds_until, status, tasks
+from support.managers.scheduling.queries import deploy, end, running, seconds_until, status, tasks
+from support.managers.scheduling.services import constrained, scaled
 
 from manager.cluster.service_status import is_up_to_date
+from manager.cluster.services import roll_back_service
 from manager.scheduler.old_version import MAX_ERROR_LENGTH, PATIENCE
 from swarm.errors import PreconditionError
 from swarm.model import NodeAvailability, TaskState
@@ -131,6 +133,29 @@ def test_a_completed_update_names_the_old_version_until_it_is_gone(world, settin
         world.update("web", lambda spec: spec)  # the doctor's advice
     world.run(70)
     assert (message(world), revisions(world), findings(world)) == ("update completed", [1, 1], {})
+
+
+def test_a_rollback_restores_a_global_service_that_had_lost_its_nodes(world):
+    deploy(world, world.spec("web", "global", condition="none"))
+    for node in world.store.view.nodes:
+        world.set_label(node.id, "no")
+    world.update("web", lambda spec: constrained(spec, ["node.labels.ok==yes"]))
+    world.run(10)
+    assert message(world).startswith("update completed without a task, because no available node")
+    world.write(lambda tx: roll_back_service(tx, tx.services.require("web")))
+    world.run(10)
+    assert (message(world), revisions(world)) == ("rollback completed", [0, 0, 0])
+
+
+@pytest.mark.parametrize(("state", "count"), [(TaskState.FAILED, 1), (TaskState.COMPLETE, 0)])
+def test_a_rollback_revives_a_slot_unless_it_has_succeeded(world, state, count):
+    deploy(world, world.spec("web", condition="none"))
+    world.update("web", lambda spec: scaled(spec, 1))
+    end(world, running(world)[0], state)
+    world.run(10)
+    world.write(lambda tx: roll_back_service(tx, tx.services.require("web")))
+    world.run(10)
+    assert (status(world), len(running(world))) == ("rollback_completed", count)
 
 
 def test_the_cause_quotes_the_beginning_of_the_error(world):

@@ -266,6 +266,15 @@ class Checker:
                 for it in self._tasks(service, slot)
             )
         )
+        # A rollback gives one more task to a slot that had ended for good.
+        is_revived = (
+            state_of(service) is UpdateState.ROLLBACK_STARTED
+            and record.ended is not None
+            and record.ended.meta.created_at < service.update_status.started_at
+            and not task.slot_state.restarts
+        )
+        if is_revived and record.revision == revision_of(task):
+            record.ended, record.restarts = None, []
         if record.revision != revision_of(task) or is_resumed:
             self._slots[slot] = SlotRecord(
                 revision_of(task), now, taken=record.taken, earlier=record
@@ -484,7 +493,7 @@ class Checker:
         if state in COMPLETED and state_of(old) in ACTIVE:
             self._completed(service)
 
-    def _wanted_slots(self, service):
+    def wanted_slots(self, service):
         """Return the slots that a service must have, if nodes have room."""
         if service.spec.replicated is not None or service.spec.replicated_job is not None:
             tasks = self._view.tasks.by_service(service.id)
@@ -503,7 +512,7 @@ class Checker:
     def _completed(self, service):
         revision = self._world.revision_of(service.spec.task)
         is_strict = not revision.ratio and revision.action != "continue"
-        for slot in self._wanted_slots(service):
+        for slot in self.wanted_slots(service):
             record, tasks = self._slots[slot], self._tasks(service, slot)
             active = [is_same(task.spec, service.spec.task) for task in tasks if is_active(task)]
             is_new = record.revision == (revision.number, files_of(service.spec.task))
@@ -533,7 +542,7 @@ class Checker:
         for service in self._view.services:
             if service.job_status and service.job_status.next_execution:
                 continue  # it never comes to rest
-            slots = self._wanted_slots(service)
+            slots = self.wanted_slots(service)
             tasks = self._view.tasks.by_service(service.id)
             is_stuck = any(t.status.state is TaskState.PENDING for t in tasks) and not all(
                 self._has_room(service, slot) for slot in slots if self._is_pending(service, slot)

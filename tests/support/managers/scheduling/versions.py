@@ -13,6 +13,7 @@ ABANDONED = "a prepared task never replaces the old version"
 UNREPORTED = "an old version serves, and the update does not say so"
 OUTDATED_REPORT = "an update names an old version that is gone"
 SKIPPED = "a short program is not run in every slot"
+LEFT_DOWN = "a rollback leaves a slot down without an attempt"
 SPREADS = "an update begins a serving slot after it has failed"
 
 RUNNING = TaskState.RUNNING
@@ -59,6 +60,7 @@ class VersionRules:
             self._changed[new.id] = now
             if old and old.update_status and old.update_status.state in _ACTIVE:
                 self._check_pause(new)
+                self._check_rollback(new)
         elif isinstance(new, Task):
             self._changed[new.service_id] = now
             if old and old.status.state < new.status.state and self.has_outlasted(new):
@@ -95,6 +97,19 @@ class VersionRules:
             for slot, history in self._slots(service).items():
                 is_skipped = all(self._is_old(service, task) for task in history)
                 self._checker.require(not is_skipped, SKIPPED, slot)
+
+    def _check_rollback(self, service):
+        status = service.update_status
+        if not self._is_undisturbed(service) or status.state is not UpdateState.ROLLBACK_COMPLETED:
+            return
+        slots = self._slots(service)
+        for slot in self._checker.wanted_slots(service) & slots.keys():
+            is_down = all(
+                task.status.state > TaskState.COMPLETE and task.meta.created_at < status.started_at
+                for task in slots[slot]
+            )
+            is_retried = any(task.desired_state <= RUNNING for task in slots[slot])
+            self._checker.require(is_retried or not is_down, LEFT_DOWN, slot)
 
     def _check_beginning(self, service, task):
         """With strict settings, a release that never runs gets no further than its first slot."""
