@@ -413,12 +413,15 @@ def test_each_layer_protects_esp_in_udp(world, network, record_property) -> None
     check_damage(EncryptedNodes(world, network), record_property)
 
 
-def check_damage(site: EncryptedNodes, record_property: Any) -> None:
-    """Cause each kind of damage while a connection is cached and the agent cannot repair it."""
+def check_damage(site: EncryptedNodes, record_property: Any, host_rules: str = "") -> None:
+    """Cause each kind of damage while a connection is cached and the agent cannot repair it.
+
+    ``host_rules`` are loaded again each time, because a flush removes them.
+    """
 
     def damage(command: str) -> None:
         with in_netns(site.one.netns):
-            shell.sh(f"{command}; nft '{KEEP_RECEIVING}'")
+            shell.sh(f"{command}; nft '{host_rules}{KEEP_RECEIVING}'")
 
     site.world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1

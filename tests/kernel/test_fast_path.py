@@ -75,7 +75,7 @@ def _forgery_arrives(site: EncryptedNodes, vni: int) -> bool:
     raise AssertionError("the connection does not stay cached")
 
 
-def _stay_inside_ipsec(world: Overlay, network: Any, *, in_udp: bool) -> None:
+def check_cached_connections(world: Overlay, network: Any, *, in_udp: bool) -> None:
     """The host's programs, which the plain network beside it uses, know nothing of them."""
     site = EncryptedNodes(world, network, in_udp=in_udp)
     near = world.attach(site.one, site.secret, "10.0.1.9/24")
@@ -109,12 +109,12 @@ def _stay_inside_ipsec(world: Overlay, network: Any, *, in_udp: bool) -> None:
 
 
 def test_cached_connections_stay_inside_ipsec(world, network, supported) -> None:
-    _stay_inside_ipsec(world, network, in_udp=True)
+    check_cached_connections(world, network, in_udp=True)
 
 
 @pytest.mark.release
 def test_cached_connections_stay_inside_dockers_format(world, network, supported) -> None:
-    _stay_inside_ipsec(world, network, in_udp=False)
+    check_cached_connections(world, network, in_udp=False)
 
 
 @pytest.mark.release
