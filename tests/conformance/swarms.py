@@ -84,6 +84,12 @@ def major_version(program: str) -> int:
 
 
 def has_current_engines() -> bool:
+    """Return whether the scenarios can be replayed. The engine may be a newer one."""
+    return major_version("docker") == CLIENT and major_version("dockerd") >= ENGINE
+
+
+def can_record() -> bool:
+    """Return whether a new recording would come from the same versions as the others."""
     return (major_version("docker"), major_version("dockerd")) == (CLIENT, ENGINE)
 
 

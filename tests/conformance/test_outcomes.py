@@ -27,8 +27,9 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def current_engines():
+    if recording.RECORD:
+        assert swarms.can_record(), swarms.NEEDS_ENGINES
     if not swarms.has_current_engines():
-        assert not recording.RECORD, swarms.NEEDS_ENGINES
         pytest.skip(swarms.NEEDS_ENGINES)
 
 

@@ -32,7 +32,7 @@ def hosts(request):
     items = [item for item in request.session.items if item.path == request.path]
     scenarios = [item.callspec.params["scenario"] for item in items]
     if RECORD:
-        assert swarms.has_current_engines(), swarms.NEEDS_ENGINES
+        assert swarms.can_record(), swarms.NEEDS_ENGINES
     usable = swarms.has_current_engines()
     count = max((each.hosts for each in scenarios if usable or each.has("fast")), default=1)
     with swarms.hosts(count, docker=ON_DOCKER) as hosts:
@@ -58,6 +58,8 @@ def test_scenario(hosts, scenario, tmp_path):
     "scenario", [each for each in SCENARIOS if each.has("remapped")], ids=lambda one: one.path.stem
 )
 def test_scenario_with_remapped_users(scenario, tmp_path):
+    if RECORD:
+        assert swarms.can_record(), swarms.NEEDS_ENGINES
     if not swarms.has_current_engines():
         pytest.skip(swarms.NEEDS_ENGINES)
     with swarms.hosts(1, docker=ON_DOCKER, remapped=True) as hosts:
