@@ -469,18 +469,25 @@ class _Planner:
             return
         if is_active(head) and head.status.state <= TaskState.RUNNING:
             if not is_assigned(head):
-                # A task that was created under start-first cannot be told to wait any more.
-                must_wait = slot.kept is not None and not self._start_first
-                cannot_wait = must_wait and head.desired_state is TaskState.RUNNING
-                if (slot.is_outdated or cannot_wait) and replaces:
+                if replaces and (slot.is_outdated or self._would_start_too_early(slot, head)):
                     self._replace(slot, head, slot.state)
                 return
+            is_at_home = slot.home in {"", head.node_id}
             if self._must_leave(head):
                 slot.state = replace(slot.state, evicted_task=head.id)
-            elif not self._is_lost(head) and slot.home in {"", head.node_id}:
+            elif is_at_home and not self._is_lost(head):
                 if slot.state.vacated:
                     self._end_return_grace(slot, head)
                 return
+        self._end_head(slot, head, replaces=replaces)
+
+    def _would_start_too_early(self, slot: Slot, head: Task) -> bool:
+        """Return whether a task must wait for a kept one, but was created under start-first."""
+        must_wait = slot.kept is not None and not self._start_first
+        return must_wait and head.desired_state is TaskState.RUNNING
+
+    def _end_head(self, slot: Slot, head: Task, *, replaces: bool) -> None:
+        """Replace a current task that has ended or must move, or leave its slot without one."""
         state = self._successor(slot, head) if replaces else None
         if state is not None:
             self._restart(slot, head, state)
@@ -488,7 +495,8 @@ class _Planner:
         if replaces and self._update.revives(slot, head) and not self._is_stranded(head):
             self._replace(slot, head, SlotState())
             return
-        if replaces and slot.state.update is not None and slot.state.settled_at is None:
+        is_updating = slot.state.update is not None and slot.state.settled_at is None
+        if replaces and is_updating:
             slot.state = replace(slot.state, settled_at=self._now)  # no task will run here
         elif slot.kept is None and self._is_stranded(head):
             slot.is_stranded = True
@@ -529,10 +537,7 @@ class _Planner:
         """Replace a slot's current task now, regardless of the pace of a rolling update."""
         # A rollback may return to a task that was kept, but that cannot stay.
         may_be_running = self._is_serving(head) or self._is_stranded(head)
-        is_restored = self._update.is_active and any(
-            task.slot_state and (task.meta.created_at or 0) > (head.meta.created_at or 0)
-            for task in slot.tasks
-        )
+        is_restored = self._update.is_active and _has_newer_head(slot, head)
         if slot.is_outdated or (is_restored and may_be_running):
             is_under_way = state.paced and state.settled_at is None
             first = self._update.first_state(paced=is_under_way or not is_active(head))
@@ -778,6 +783,12 @@ def _shortage(node: Node, task: Task) -> str:
         if Capacity(node, ()).select(reserved) is None:
             return "has less CPU or memory than the task reserves"
     return ""
+
+
+def _has_newer_head(slot: Slot, head: Task) -> bool:
+    """Return whether a task that is newer than ``head`` has been the slot's current one."""
+    created_at = head.meta.created_at or 0
+    return any(task.slot_state and (task.meta.created_at or 0) > created_at for task in slot.tasks)
 
 
 def _is_gone(node: Node) -> bool:
