@@ -150,8 +150,8 @@ class Dataplane:
 
     @property
     def stalled_seconds(self) -> float:
-        """How long the worker thread has been stalled, or 0 if it is not."""
-        return self._worker.watch.stalled_seconds
+        """How long the worker thread or libnftables has been stalled, or 0 if it is not."""
+        return self._worker.stalled_seconds
 
     @property
     def lacks_address(self) -> bool:

@@ -1,8 +1,9 @@
-"""Notices when the data plane's thread has work but makes no progress."""
+"""Notices when a part of the data plane has work but makes no progress."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 
 from swarm.progress import SAMPLE_INTERVAL
@@ -34,6 +35,12 @@ class StallWatch:
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(SAMPLE_INTERVAL, self._sample)
 
+    def start_from_thread(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Like :meth:`start`, for a thread whose work already shows in the position."""
+        if self._timer is None:
+            with contextlib.suppress(RuntimeError):  # The event loop has just been closed.
+                loop.call_soon_threadsafe(self.start)
+
     def stop_if_idle(self) -> None:
         """Cancel the sampling timer if the thread has no work left."""
         if self._timer is not None and self._position() is None:
@@ -42,11 +49,11 @@ class StallWatch:
 
     def _sample(self) -> None:
         was_stalled = bool(self.stalled_seconds)
+        self._timer = None  # First, so that start_from_thread() misses no work.
         position = self._position()
         is_stuck = position is not None and position == self._last
         self._seconds = self._seconds + SAMPLE_INTERVAL if is_stuck else 0.0
         self._last = position
-        self._timer = None
         if position is not None:
             self.start()
         if bool(self.stalled_seconds) != was_stalled:

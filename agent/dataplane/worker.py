@@ -17,6 +17,7 @@ from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.stall_watch import StallWatch
 from agent.places import Place
 from swarm.errors import PreconditionError, SwarmError
+from swarm.linux.libnftables import owner
 from swarm.linux.nftables import Nftables
 
 P = ParamSpec("P")
@@ -27,7 +28,7 @@ class Worker:
     """Runs the reconciler's methods, one at a time.
 
     Args:
-        stall_changed: called in the event loop when the thread stalls, and when it resumes.
+        stall_changed: called in the event loop when a stall begins or ends.
 
     Attributes:
         reconciler: None while the thread is not running.
@@ -43,6 +44,12 @@ class Worker:
         self.failures = 0
         self._pending: deque[Future[Any]] = deque()
         self.watch = StallWatch(self._position, stall_changed)
+        self._library_watch = StallWatch(owner.oldest_call, stall_changed)
+
+    @property
+    def stalled_seconds(self) -> float:
+        """How long this thread, or any thread's call of libnftables, has been stalled, or 0."""
+        return max(self.watch.stalled_seconds, self._library_watch.stalled_seconds)
 
     @contextlib.asynccontextmanager
     async def running(self, settings: DataplaneSettings) -> AsyncIterator[None]:
@@ -54,7 +61,9 @@ class Worker:
             self.reconciler = Reconciler(settings, self.kernel)
             self._runner = self.reconciler.runner
             try:
-                yield
+                with owner.watching_calls(partial(self._library_watch.start_from_thread, loop)):
+                    self._library_watch.start()  # for a call that is already running
+                    yield
             finally:
                 self.reconciler = None
                 await asyncio.shield(loop.run_in_executor(self._thread, self.kernel.close))

@@ -18,6 +18,7 @@ import struct
 import subprocess
 import sys
 import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -32,8 +33,10 @@ Tables = frozenset[tuple[int, bytes]]
 LIBRARY: Final = "libnftables.so.1"
 
 TIMEOUT: Final = 120.0
-"""Seconds after which a call counts as hanging, and its helper is killed."""
-PATIENCE: Final = 0.25
+"""Seconds after which a call fails, and its helper is killed. A daemon reports it much sooner."""
+EXIT_TIMEOUT: Final = 2.0
+"""Seconds to wait for a killed helper, which cannot exit while it hangs in the kernel."""
+BUSY_WAIT: Final = 0.25
 """Seconds that a call waits for a busy helper before it starts another."""
 MAX_HELPERS: Final = 4
 """Maximum number of helpers of one process."""
@@ -71,7 +74,7 @@ def call(
     """
     request = marshal.dumps((commands.encode(), flags, tables, _thread_name()))
     pool = _pool
-    with pool.places:
+    with pool.places, pool.tracking():
         helper = pool.take()
         try:
             if helper is None or not helper.is_running():
@@ -79,6 +82,22 @@ def call(
             return helper.call(request, kernel, subject)
         finally:
             pool.put_back(helper)
+
+
+def oldest_call() -> object:
+    """Return a token for the oldest running call of any thread, or None if none is running."""
+    return next(iter(_pool.calls.copy()), None)
+
+
+@contextlib.contextmanager
+def watching_calls(began: Callable[[], None]) -> Iterator[None]:
+    """Within the block, run ``began`` in each thread that begins a call."""
+    watchers = _pool.watchers
+    watchers.append(began)
+    try:
+        yield
+    finally:
+        watchers.remove(began)
 
 
 def _thread_name() -> bytes:
@@ -91,6 +110,7 @@ class _Helper:
     """A helper process. Raises HostError if it cannot be started."""
 
     def __init__(self) -> None:
+        self._is_closed = False
         options = "-ISB" if sys.dont_write_bytecode else "-IS"
         try:
             with contextlib.ExitStack() as resources:
@@ -113,7 +133,7 @@ class _Helper:
 
     def is_running(self) -> bool:
         """Return whether the process is running. If not, its resources are released."""
-        if self._process.poll() is None:
+        if not self._is_closed and self._process.poll() is None:
             return True
         self.close()
         return False
@@ -147,6 +167,8 @@ class _Helper:
         lines = os.pread(self._messages, _MAX_MESSAGES, start).decode(errors="replace").splitlines()
         self.close()
         status = self._process.returncode
+        if status is None:
+            return HostError(f"libnftables hung on {subject}")
         last = lines[-1] if lines else ""
         if -status in _CRASHES:
             bug = next((line for line in lines if line.startswith("BUG")), last)
@@ -163,9 +185,13 @@ class _Helper:
         return HostError(f"libnftables failed on {subject}: {last or f'exit status {status}'}")
 
     def close(self) -> None:
-        """End the process, and wait for it. Idempotent."""
+        """Kill the process, and wait briefly for it. Idempotent."""
+        if self._is_closed:
+            return
+        self._is_closed = True
         self._process.kill()
-        self._process.wait()
+        with contextlib.suppress(subprocess.TimeoutExpired):  # subprocess reaps it later.
+            self._process.wait(EXIT_TIMEOUT)
         self._resources.close()
 
     def disown(self) -> None:
@@ -179,26 +205,44 @@ class _Pool:
 
     Attributes:
         places: held during a call.
+        calls: a token for each running call, oldest first.
+        watchers: are called when a call begins.
     """
 
     def __init__(self) -> None:
         self.places = threading.BoundedSemaphore(MAX_HELPERS)
+        self.calls: list[object] = []
+        self.watchers: list[Callable[[], None]] = []
         self._idle: queue.SimpleQueue[_Helper | None] = queue.SimpleQueue()
         self._idle.put(None)
         self._returning = threading.Lock()
 
-    def take(self, patience: float = PATIENCE) -> _Helper | None:
+    @contextlib.contextmanager
+    def tracking(self) -> Iterator[None]:
+        """Count the block as a running call."""
+        token = object()
+        self.calls.append(token)
         try:
-            return self._idle.get(timeout=patience)
+            for began in self.watchers.copy():
+                began()
+            yield
+        finally:
+            self.calls.remove(token)
+
+    def take(self, seconds: float = BUSY_WAIT) -> _Helper | None:
+        try:
+            return self._idle.get(timeout=seconds)
         except queue.Empty:
             return None
 
     def put_back(self, helper: _Helper | None) -> None:
-        """Keep a helper for the next call, or end it if another is idle."""
+        """Keep a helper for the next call, or end it if a working one is idle."""
         with self._returning:
-            if self._idle.empty():
+            idle = self.take(0)
+            if idle is None or not idle.is_running():
                 self._idle.put(helper)
                 return
+            self._idle.put(idle)
         if helper is not None:
             helper.close()
 

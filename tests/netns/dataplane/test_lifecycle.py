@@ -31,14 +31,21 @@ pytestmark = pytest.mark.netns
 def test_a_stalled_data_plane_reports_a_problem_until_it_resumes(
     world: Overlay, network: Any
 ) -> None:
-    one, _ = world.pair(network(1, "10.0.1.0/24"))
-    assert one.call(dataplanes.plane_problem) == ""
+    """On the second node, libnftables hangs outside the data plane's thread."""
+    one, two = world.pair(network(1, "10.0.1.0/24"))
+
+    def problems() -> list[str]:
+        return [node.call(dataplanes.plane_problem) for node in (one, two)]
+
+    assert problems() == ["", ""]
     one.call(dataplanes.stall_plane)
+    two.call(dataplanes.stall_library)
     try:
-        eventually(lambda: "its data plane is stalled" in one.call(dataplanes.plane_problem), True)
+        eventually(problems, lambda texts: all("its data plane is stalled" in it for it in texts))
     finally:
         one.call(dataplanes.resume_plane)
-    eventually(lambda: one.call(dataplanes.plane_problem), "")
+        two.call(dataplanes.resume_plane)
+    eventually(problems, ["", ""])
 
 
 @pytest.mark.parametrize("killed", [pytest.param(False, marks=pytest.mark.long), True])

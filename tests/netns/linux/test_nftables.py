@@ -229,12 +229,38 @@ def test_a_hanging_call_ends_with_an_error(nft, monkeypatch) -> None:
     assert nft.list_table("ip", "t")
 
 
+@pytest.mark.parametrize("program", ["/nonexistent", "/bin/false"])
+def test_a_helper_that_cannot_start_leaves_the_working_one(nft, netns, monkeypatch, program):
+    monkeypatch.setattr(sys, "executable", program)
+    with (
+        hanging_call(nft) as (helper, call),
+        in_netns(netns),
+        Nftables() as other,
+        pytest.raises(HostError, match="libnftables"),
+    ):
+        other.run("add chain ip t c")
+    assert call.result() == nft.list_table("ip", "t")
+    assert list(helpers()) == [helper]
+
+
+def test_a_helper_that_outlives_sigkill_does_not_hold_its_caller(nft, monkeypatch) -> None:
+    unkilled = []
+    monkeypatch.setattr(owner, "TIMEOUT", 0.05)
+    monkeypatch.setattr(owner, "EXIT_TIMEOUT", 0.01)
+    monkeypatch.setattr(subprocess.Popen, "kill", lambda process: unkilled.append(process))  # noqa: PLW0108
+    with hanging_call(nft) as (_, call):
+        assert "libnftables hung" in str(call.exception(60))
+        monkeypatch.undo()
+        assert nft.list_table("ip", "t")
+    unkilled[0].wait()
+
+
 def test_the_number_of_helpers_is_limited(nft, monkeypatch) -> None:
     monkeypatch.setattr(owner._pool, "places", threading.BoundedSemaphore(1))
     with ThreadPoolExecutor() as thread, Nftables() as other:
         with hanging_call(nft):
             waiting = thread.submit(other.run, "")
-            assert not wait([waiting], 2 * owner.PATIENCE).done
+            assert not wait([waiting], 2 * owner.BUSY_WAIT).done
         waiting.result()
 
 

@@ -19,6 +19,7 @@ from typing import Any
 from agent.dataplane import stall_watch
 from agent.places import HOST
 from support.namespaces.shell import sh
+from swarm.linux.libnftables import owner
 from swarm.linux.nftables import Nftables
 
 
@@ -115,6 +116,31 @@ def stall_plane() -> None:
     """Block the worker thread until :func:`resume_plane`, and shorten the time to notice that."""
     stall_watch.DATAPLANE_TIMEOUT = 2
     threading.Thread(target=plane, args=("run_in", HOST, lambda _: _resumed.wait(60))).start()
+
+
+def stall_library() -> None:
+    """Like :func:`stall_plane`, but let a call of libnftables hang in another thread."""
+    stall_watch.DATAPLANE_TIMEOUT = 2
+    send = owner._Helper.call
+
+    def send_to_stopped_helper(helper: Any, *arguments: Any) -> Any:
+        if threading.current_thread() is caller:
+            helper._process.send_signal(signal.SIGSTOP)
+            threading.Thread(target=resume, args=(helper._process,)).start()
+        return send(helper, *arguments)
+
+    def resume(process: Any) -> None:
+        _resumed.wait(60)
+        owner._Helper.call = send
+        process.send_signal(signal.SIGCONT)
+
+    def call() -> None:
+        with Nftables() as nft:
+            nft.run("")
+
+    caller = threading.Thread(target=call)
+    owner._Helper.call = send_to_stopped_helper
+    caller.start()
 
 
 def resume_plane() -> None:
