@@ -14,7 +14,7 @@ from swarm.reports.facts import (
     AnnouncementsQuestion,
     Question,
 )
-from swarmctl.diagnose.backends import Stale, find_stale, judge_stale
+from swarmctl.diagnose.backends import Stale, find_stale, judge_stale, unchecked_nodes
 from swarmctl.diagnose.check import Check, passed, unknown
 from swarmctl.diagnose.cluster_facts import ClusterFacts
 from swarmctl.diagnose.collect import QUICK_TIMEOUT
@@ -46,6 +46,9 @@ def check_backends(
     docker_nodes = {nodes.name(node.id) for node in nodes.all if nodes.is_docker_engine(node.id)}
     if stale:
         yield from judge_stale(stale, docker_nodes)
+    elif names := unchecked_nodes(facts, tables):
+        text = "tasks are in use that cannot be checked, because their nodes are not ready"
+        yield unknown("backends", f"{text}: {', '.join(names)}")
     elif any(len(table) >= MAX_ANNOUNCEMENTS for table in tables.values()):
         yield unknown("backends", f"only {MAX_ANNOUNCEMENTS} endpoints of each node were checked")
     elif any(tables.values()):

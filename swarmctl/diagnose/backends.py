@@ -81,6 +81,22 @@ def find_stale(
     return set(found)
 
 
+def unchecked_nodes(
+    facts: ClusterFacts, tables: Mapping[str, Sequence[AnnouncementFacts]]
+) -> list[str]:
+    """Return the nodes that are not ready, but whose tasks other nodes use."""
+    tasks = _TaskIndex(facts.tasks)
+    entries = [entry for table in tables.values() for entry in table if not entry.is_local]
+    node_ids = {task.node_id for task in map(tasks.find, entries) if task}
+    addresses = {entry.vtep for entry in entries if entry.vtep}
+    names = []
+    for name, node in facts.nodes.items():
+        address = facts.answers[name].data_path_addr if name in facts.answers else node.status.addr
+        if node.id not in facts.ready and (node.id in node_ids or address in addresses):
+            names.append(name)
+    return sorted(names, key=natural)
+
+
 def _has_reported_end(node: Node, task: Task | None) -> bool:
     if task is None:  # On a node that is down, it may have been orphaned and still run.
         return node.status.state is NodeState.DISCONNECTED

@@ -132,9 +132,11 @@ def test_what_runs_raises_no_alarm_and_needs_one_look(state, tables):
     assert cluster.pauses == 0
 
 
-def test_a_node_that_is_down_is_not_judged():
-    cluster = Cluster(TaskState.ORPHANED, {"m1": [REMOTE]}, w1=NodeState.DOWN)
-    assert [check.status for check in cluster.check()] == [Status.OK]
+@pytest.mark.parametrize("state", [TaskState.RUNNING, TaskState.ORPHANED])
+def test_the_tasks_of_a_node_that_is_down_neither_pass_nor_fail(state):
+    (check,) = Cluster(state, {"m1": [replace(REMOTE, vtep="")]}, w1=NodeState.DOWN).check()
+    assert check.status is Status.UNKNOWN
+    assert check.text.endswith("their nodes are not ready: w1")
 
 
 @pytest.mark.parametrize("w1", [NodeState.DISCONNECTED, NodeState.DOWN])
@@ -146,7 +148,7 @@ def test_an_ended_task_that_its_node_cannot_withdraw_is_named(w1):
 
 
 @pytest.mark.parametrize(
-    ("w1", "status"), [(NodeState.DISCONNECTED, Status.FAILED), (NodeState.DOWN, Status.OK)]
+    ("w1", "status"), [(NodeState.DISCONNECTED, Status.FAILED), (NodeState.DOWN, Status.UNKNOWN)]
 )
 def test_a_deleted_task_has_ended_unless_its_node_is_down(w1, status):
     assert [check.status for check in Cluster(None, {"m1": [REMOTE]}, w1=w1).check()] == [status]
