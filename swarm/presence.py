@@ -111,6 +111,20 @@ MEANINGS: Final[Mapping[Presence, Meaning]] = {
 # fmt: on
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LiveTasks:
+    """The leader's list of the tasks that are still of use on nodes that may not be gossiping.
+
+    It only steers traffic. A task that it omits has ended or is stopping, and never returns to it.
+
+    Attributes:
+        addresses: the advertise addresses of the nodes that the list covers.
+    """
+
+    addresses: frozenset[str] = frozenset()
+    task_ids: frozenset[str] = frozenset()
+
+
 def presence_of(node: Node | None) -> Presence:
     """Return the presence that the leader has stored for a node. None stands for a removed node."""
     if node is None:
@@ -131,6 +145,12 @@ def presence_of(node: Node | None) -> Presence:
 def meaning_of(node: Node | None) -> Meaning:
     """Return what the stored presence of a node means. None stands for a removed node."""
     return MEANINGS[presence_of(node)]
+
+
+def is_down_with_keeper(node: Node | None) -> bool:
+    """Return whether a node is down, but its keeper answers, and so can confirm a task's end."""
+    # Compatibility with 0.8: its managers read and write this fact as an empty lease.
+    return node is not None and not meaning_of(node).runs_tasks and node.status.lease is not None
 
 
 def is_disconnected(node: Node | None) -> bool:

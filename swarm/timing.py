@@ -115,6 +115,15 @@ KEEPER_INTERVAL: Final = 1.0
 KEEPER_TIMEOUT: Final = 3.0
 """How long the leader waits for a keeper's answer to an order."""
 
+EXIT_CONFIRMATION: Final = 2.0
+"""How long a task's process must be missing before a keeper reports its exit.
+
+The gap during a ``docker restart`` is no exit.
+"""
+
+UNLIST_DELAY: Final = 2.0
+"""Time in which other nodes stop using a task that the leader no longer lists as live."""
+
 MIN_HOST_SILENCE: Final = 10.0
 """Minimum silence of a keeper after which its host counts as dead, whatever the period."""
 

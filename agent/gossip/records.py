@@ -32,6 +32,7 @@ MAX_LABELS: Final = 48
 MAX_TEXT: Final = 1024  # Maximum length of a name, in characters.
 _DISABLED_TAG: Final = b"\x48"  # field 9 as a varint
 _MAC = re.compile(r"(?:[0-9a-fA-F]{2}:){5}[0-9a-fA-F]{2}")
+_TASK_NAME = re.compile(r".*\.([0-9a-z]{25})")
 _M = TypeVar("_M", bound=Message)
 
 
@@ -66,6 +67,7 @@ class EndpointRecord:
             is set too.
         portless: a digest of the task's spec if the task listens on no port; otherwise empty.
             Docker engines and releases before 0.7 always leave it empty.
+        task_id: set only if the name does not show it. Read it with :func:`task_id_of`.
     """
 
     name: str
@@ -82,6 +84,7 @@ class EndpointRecord:
     named_ports: tuple[PortConfig, ...] = ()
     starting: bool = False
     portless: str = ""
+    task_id: str = ""
 
     def encode(self) -> bytes:
         balancing = None
@@ -110,6 +113,7 @@ class EndpointRecord:
             named_ports=map(_port_message, self.named_ports),
             starting=self.starting,
             portless=self.portless,
+            task_id=self.task_id,
             aliases=self.aliases,
             task_aliases=self.task_aliases,
             service_disabled=self.service_disabled,
@@ -174,6 +178,17 @@ class PeerRecord:
         ).SerializeToString(deterministic=True)
 
 
+def task_id_in(name: str) -> str:
+    """Return the task ID in a name of the form ``SERVICE.SLOT.TASK``, or "" for other names."""
+    match = _TASK_NAME.fullmatch(name)
+    return match[1] if match else ""
+
+
+def task_id_of(record: EndpointRecord) -> str:
+    """Return the ID of an endpoint's task, or "" if it has none or its node does not say."""
+    return (record.task_id or task_id_in(record.name)) if record.service_id else ""
+
+
 def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
     """Decode and validate an entry of the endpoint table.
 
@@ -205,6 +220,7 @@ def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
         named_ports=tuple(map(_port, message.named_ports)),
         starting=message.starting,
         portless=_text(message.portless),
+        task_id=_text(message.task_id),
         balancing=_balancing(message.balancing) if message.HasField("balancing") else None,
     )
 

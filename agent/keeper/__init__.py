@@ -5,8 +5,9 @@ shares with the *keeper* process. The keeper is just a waiting ``shell`` until t
 then runs :mod:`agent.keeper_main`, which serves the sockets (``standby``), restores firewall
 rules (``guard``) and passes the sockets to the next daemon (``protocol``).
 
-The keeper also stops tasks when the managers order it. ``orders`` has that logic, and
-``order_listener``, ``order_files`` and ``activation`` connect it to the host.
+The keeper also tells the managers which tasks have exited, and stops tasks on their orders.
+``orders`` has that logic, and ``order_listener``, ``order_port``, ``order_files`` and
+``activation`` connect it to the host.
 
 ``kept_socket`` is a shortcut for a single socket that only needs to
 stay open. :mod:`agent.keeper.legacy` handles earlier releases.

@@ -1,4 +1,4 @@
-"""Receives stop orders on the gossip port while gossip does not run.
+"""Receives stop orders and queries on the gossip port while gossip does not run.
 
 The keeper process listens, and so does a daemon that is locked or still starting. Neither answers
 gossip, so other nodes do not mistake them for a working daemon.
@@ -8,20 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
 from agent.keeper import order_files
+from agent.keeper.order_port import OrderPort
 from agent.keeper.orders import StopOrders, StoppableTask
-from agent.lifecycle.processes import readable
 from agent.linux.init_process import InitProcess, signal_number
 from swarm.contract import GOSSIP_PORT
-from swarm.keeper_protocol import MAX_ORDER, PREFIX
+from swarm.keeper_protocol import may_be_request
 from swarm.timing import MIN_HOST_SILENCE
 
 BIND_PAUSE: Final = 0.25
@@ -30,40 +29,13 @@ BIND_PAUSE: Final = 0.25
 log = structlog.get_logger(component="keeper")
 
 
-class OrderPort:
-    """The UDP socket for stop orders. Creating it raises OSError if the port is in use."""
-
-    def __init__(self, host: str, port: int = GOSSIP_PORT) -> None:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._socket = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        try:
-            self._socket.bind((host, port))
-        except OSError:
-            self._socket.close()
-            raise
-
-    async def receive(self, seconds: float | None) -> tuple[bytes, Any] | None:
-        """Wait up to ``seconds`` for a datagram, and return it with its sender, or None."""
-        await readable(self._socket.fileno(), within=seconds)
-        with contextlib.suppress(OSError):
-            return self._socket.recvfrom(MAX_ORDER + 1)
-        return None
-
-    def send(self, datagram: bytes, receiver: Any) -> None:
-        with contextlib.suppress(OSError):  # The leader repeats its order.
-            self._socket.sendto(datagram, receiver)
-
-    def close(self) -> None:
-        self._socket.close()
-
-
 class OrderListener:
     """Runs :class:`~agent.keeper.orders.StopOrders` on this host's port and processes.
 
     Args:
         run_dir: has the daemon's briefing.
         before_signal: is called in a thread before a task is sent any signal.
-        port: opens the socket.
+        port: opens the sockets.
         processes: finds the tasks' processes.
     """
 
@@ -90,10 +62,10 @@ class OrderListener:
             orders = self._load_orders()
             while orders is not None:
                 received = await port.receive(_seconds_until(orders.next_kill))
-                if received is not None and received[0].startswith(PREFIX):
-                    datagram, sender = received
+                if received is not None and may_be_request(received[0]):
+                    request, sender = received
                     now = time.monotonic()
-                    if answer := await asyncio.to_thread(orders.answer_untrusted, datagram, now):
+                    if answer := await asyncio.to_thread(orders.answer_untrusted, request, now):
                         port.send(answer, sender)
                 if _seconds_until(orders.next_kill) == 0:
                     await asyncio.to_thread(orders.kill_overdue, time.monotonic())
@@ -129,6 +101,14 @@ class OrderListener:
             return None
         process = self._processes.open(Path(task.directory), task.container_id)
         return process or self._processes.find(task.container_id)
+
+    def is_visible(self, task: StoppableTask) -> bool:
+        """Return whether a task's process is in its last known directory."""
+        if not task.container_id:
+            return False
+        if process := self._processes.open(Path(task.directory), task.container_id):
+            process.close()
+        return process is not None
 
     def is_running(self, task: StoppableTask) -> bool:
         process = self._find(task)

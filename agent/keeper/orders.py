@@ -1,4 +1,4 @@
-"""Carries out the managers' orders to stop tasks. This module does no I/O.
+"""Stops tasks on the managers' orders, and answers their queries. This module does no I/O.
 
 Times are those of the monotonic clock, which all processes of a host share.
 """
@@ -13,7 +13,7 @@ from typing import Protocol
 from swarm import keeper_protocol
 from swarm.errors import WireError
 from swarm.keeper_protocol import Answer
-from swarm.timing import KILL_TIMEOUT
+from swarm.timing import EXIT_CONFIRMATION, KILL_TIMEOUT
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,12 +24,14 @@ class StoppableTask:
         container_id: empty if the task has not been started.
         directory: the last known directory of its first process in /proc.
         grace: the seconds between its stop signal and SIGKILL.
+        is_visible: the daemon has seen that process, so its absence means that it has exited.
     """
 
     container_id: str
     directory: str
     stop_signal: str
     grace: float
+    is_visible: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,21 +86,46 @@ class StopOrders:
         }
         self._give_up_at: dict[str, float] = {}
         self._ended: set[str] = set()
+        self._visible = {task_id for task_id, task in briefing.tasks.items() if task.is_visible}
+        self._missing_since: dict[str, float] = {}
+        self._missing: set[str] = set()
 
     @property
     def next_kill(self) -> float | None:
         """The time at which the next grace period ends, or None if none is running."""
         return min(self._kill_at.values(), default=None)
 
-    def answer_untrusted(self, datagram: bytes, now: float) -> bytes | None:
-        """Carry out an order, and return the answer. Return None for any other datagram."""
+    def answer_untrusted(self, request: bytes, now: float) -> bytes | None:
+        """Handle an order or a query, and return the answer. Return None for anything else."""
         key = self._briefing.key
         try:
-            digests = keeper_protocol.order_untrusted(key, datagram)
+            digests = keeper_protocol.request_untrusted(key, request)
         except WireError:
             return None
-        running = tuple(it in self._ids and self._stop(self._ids[it], now) for it in digests)
-        return keeper_protocol.encode_answer(key, datagram, Answer(self._briefing.lease, running))
+        task_ids = map(self._ids.get, digests)
+        if request.startswith(keeper_protocol.PREFIX):
+            running = tuple(it is not None and self._stop(it, now) for it in task_ids)
+        else:
+            running = tuple(it is None or not self._has_exited(it, now) for it in task_ids)
+        return keeper_protocol.encode_answer(key, request, Answer(self._briefing.lease, running))
+
+    def _has_exited(self, task_id: str, now: float) -> bool:
+        """Return whether a task is known to have ended without a stop signal.
+
+        The search for a missing process reads all of /proc, so it is repeated only once.
+        """
+        if task_id in self._signalled:
+            return False
+        is_due = now >= self._missing_since.get(task_id, -math.inf) + EXIT_CONFIRMATION
+        if is_due and task_id not in self._missing:
+            if self._processes.is_running(self._briefing.tasks[task_id]):
+                self._visible.add(task_id)
+                self._missing_since.pop(task_id, None)
+            elif task_id in self._missing_since:
+                self._missing.add(task_id)
+            else:
+                self._missing_since[task_id] = now
+        return task_id in self._missing and task_id in self._visible
 
     def _stop(self, task_id: str, now: float) -> bool:
         """Begin to stop a task, unless that has begun. Return whether it is still running.

@@ -106,13 +106,17 @@ class KeeperBriefer:
                     known = earlier.get(task.id)
                     if task.id in observed or known is None or not known.container_id:
                         known = _describe(task, observed.get(task.id), engine_root())
-                    stoppable[task.id] = known
+                    stoppable[task.id] = self._with_visibility(known, earlier.get(task.id))
             lease = self._stop_lease if self._is_stopping else 0
             self._save(
                 Briefing(node_id=node_id, key=self._key, host=host, lease=lease, tasks=stoppable)
             )
             if earlier.keys() - stoppable.keys():
                 order_files.prune_stop_signals(self._run_dir, {*earlier, *observed})
+
+    def _with_visibility(self, task: StoppableTask, earlier: StoppableTask | None) -> StoppableTask:
+        was_visible = earlier is not None and earlier.is_visible
+        return replace(task, is_visible=was_visible or self._listener.is_visible(task))
 
     def ask_for_lease(self) -> None:
         """Have the keeper ask for a lease, in case the daemon's own request does not arrive."""

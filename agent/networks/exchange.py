@@ -12,13 +12,15 @@ import structlog
 
 from agent.dataplane import Dataplane
 from agent.gossip import ChangeKind, Gossip, TableChange
-from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE
+from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, decode_endpoint_untrusted, task_id_of
 from agent.lifecycle.supervision import RetryLoop
 from agent.networks.absent_peers import AbsentPeer
 from agent.networks.lans import Lan
 from agent.networks.network import LocalNetwork
 from agent.networks.routes import CLAIM_TABLE
-from swarm.presence import MEANINGS, Meaning, Presence
+from agent.session.service import Session
+from swarm.errors import WireError
+from swarm.presence import MEANINGS, LiveTasks, Meaning, Presence
 from swarm.timing import RETURN_HOLD
 from swarm.util.ip import IPAddress
 
@@ -34,13 +36,19 @@ log = structlog.get_logger(component="networks")
 
 @dataclass(slots=True)
 class _Kept:
-    """An entry of an absent node. It is withdrawn from its network while the host is silent."""
+    """An entry of an absent node. It is withdrawn from its network while the host is silent.
+
+    Attributes:
+        is_unlisted: it names a task that the leader's list has omitted. This outlasts the list,
+            which ends with the session, or before the node is back in gossip.
+    """
 
     value: bytes
     owner: str
     vtep: IPAddress | None
     is_withdrawn: bool = False
     is_restarting: bool = True
+    is_unlisted: bool = False
 
 
 class EndpointExchange:
@@ -62,6 +70,8 @@ class EndpointExchange:
         self._dataplane = dataplane
         self._removed: frozenset[str] = frozenset()
         """Addresses of nodes that are no longer in the cluster."""
+        self._live_tasks = LiveTasks()
+        self._unconfirmed_services: Container[str] = ()
         self._kept: dict[_Entry, _Kept] = {}
         self._absent: dict[str, AbsentPeer] = {}
         """The presence of the absent nodes whose entries are kept."""
@@ -83,7 +93,9 @@ class EndpointExchange:
         kept = self._kept.pop(entry, None)
         self._held.pop(entry, None)
         if change.kind is not ChangeKind.DELETE:
-            if change.table == ENDPOINT_TABLE and _is_from_before_absence(network, change):
+            if kept is not None and kept.is_unlisted and kept.value == change.value:
+                self._release_later(change, withheld_from=network)
+            elif change.table == ENDPOINT_TABLE and _is_from_before_absence(network, change):
                 self._hold(network, change, is_restarting=kept is not None and kept.is_restarting)
             else:
                 network.put_entry(change.table, change.key, change.value, change.owner)
@@ -133,6 +145,44 @@ class EndpointExchange:
         self._removed = addresses
         self.updates.set()
 
+    async def follow_live_tasks(self, session: Session) -> None:
+        """Withdraw the tasks of absent nodes that the leader's list omits, until cancelled."""
+        async for live_tasks, services in session.changes.values(
+            lambda: (session.live_tasks, session.unconfirmed_services)
+        ):
+            self._live_tasks = live_tasks
+            self._unconfirmed_services = services
+            if not live_tasks.addresses:
+                continue
+            for entry, kept in self._kept.items():
+                self._check_listed(entry, kept)
+            for network_id, network in self._networks.items():
+                for table, key in tuple(network.cache.unconfirmed):
+                    cached = network.cache.entries[table, key]
+                    entry = (network_id, table, key)
+                    self._check_listed(
+                        entry, _Kept(cached.value, cached.owner, self._vtep_of(entry))
+                    )
+
+    def _check_listed(self, entry: _Entry, kept: _Kept) -> None:
+        """Withdraw a task's names if it is not listed. Its route stays for open connections."""
+        network_id, table, key = entry
+        host = self._failed_host(kept.owner) or str(kept.vtep)
+        if table != ENDPOINT_TABLE or kept.is_unlisted or host not in self._live_tasks.addresses:
+            return
+        try:
+            record = decode_endpoint_untrusted(kept.value)
+        except WireError:
+            return  # It is not in use.
+        task_id = task_id_of(record)
+        # Managers that were restored from a backup do not know the newer tasks.
+        is_known = task_id and record.service_id not in self._unconfirmed_services
+        if is_known and task_id not in self._live_tasks.task_ids:
+            log.info("endpoint.unlisted", network=network_id, container=record.name)
+            kept.is_unlisted = kept.is_withdrawn = True
+            if network := self._find(network_id):
+                network.remove_entry(table, key)
+
     def _find(self, network_id: str) -> LocalNetwork | Lan | None:
         return self._networks.get(network_id) or self._lans.get(network_id)
 
@@ -144,21 +194,29 @@ class EndpointExchange:
             network.mark_stale(change.table, change.key, restarting=is_restarting)
         self._release_later(change)
 
-    def _release_later(self, change: TableChange) -> None:
+    def _release_later(
+        self, change: TableChange, withheld_from: LocalNetwork | Lan | None = None
+    ) -> None:
+        """Use an entry fully after the hold. Until then, it is a fallback, or is withheld."""
         ends_at = asyncio.get_running_loop().time() + RETURN_HOLD
         self._held[change.network, change.table, change.key] = ends_at
-        asyncio.get_running_loop().call_at(ends_at, self._release, change, ends_at)
+        asyncio.get_running_loop().call_at(ends_at, self._release, change, ends_at, withheld_from)
 
-    def _release(self, change: TableChange, ends_at: float) -> None:
+    def _release(
+        self, change: TableChange, ends_at: float, withheld_from: LocalNetwork | Lan | None
+    ) -> None:
         entry = (change.network, change.table, change.key)
         if self._held.get(entry) != ends_at:
             return
         if self.gossip is not None and self.gossip.suspects(change.owner):
-            self._release_later(change)  # It may have stopped again before it could withdraw this.
+            # It may have stopped again before it could withdraw this.
+            self._release_later(change, withheld_from)
             return
         del self._held[entry]
         network = self._find(change.network)
-        if network is not None and (change.table, change.key) in network.cache.entries:
+        if network is None:
+            return
+        if network is withheld_from or (change.table, change.key) in network.cache.entries:
             network.put_entry(change.table, change.key, change.value, change.owner)
 
     def _keep(self, network: LocalNetwork | Lan, table: str, key: str, owner: str) -> None:
@@ -168,6 +226,7 @@ class EndpointExchange:
         entry = (network.network.id, table, key)
         self._kept[entry] = _Kept(cached.value, owner, self._vtep_of(entry))
         network.mark_stale(table, key, restarting=True)
+        self._check_listed(entry, self._kept[entry])
         now = asyncio.get_running_loop().time()
         self._absent[owner] = AbsentPeer(lost_at=now, heard_at=now)
         self.updates.set()
@@ -204,8 +263,10 @@ class EndpointExchange:
         for entry in sorted(self._kept, key=lambda entry: entry[1] != PEER_TABLE):
             kept = self._kept[entry]
             peer = self._absent[kept.owner]
-            self._apply(entry, kept, peer, now)
-            may_recover = kept.owner in hosts and peer.presence is not Presence.STOPPED
+            if not kept.is_unlisted:
+                self._apply(entry, kept, peer, now)
+            awaits_return = kept.is_unlisted or peer.presence is not Presence.STOPPED
+            may_recover = kept.owner in hosts and awaits_return
             if kept.is_withdrawn and not may_recover:
                 del self._kept[entry]
         self._absent = {kept.owner: self._absent[kept.owner] for kept in self._kept.values()}

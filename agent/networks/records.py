@@ -19,7 +19,14 @@ from functools import lru_cache
 from agent.dataplane.names import outbound_name
 from agent.dns.records import slot_names
 from agent.endpoints import NetworkMember
-from agent.gossip.records import MAX_LABELS, EndpointRecord, Owner, PeerRecord, RestrictedPorts
+from agent.gossip.records import (
+    MAX_LABELS,
+    EndpointRecord,
+    Owner,
+    PeerRecord,
+    RestrictedPorts,
+    task_id_in,
+)
 from agent.networks.attachment import Attachment, Exposure, ServiceConfig, Stage, port_config
 from agent.ports.hostports import HostPort
 from swarm.contract import SHORT_ID
@@ -114,6 +121,7 @@ def endpoint_records(
     balancing = Balancing(
         weight=service.weight, sticky=service.sticky, prefer_local=service.prefer_local
     )
+    task_id = attachment.attachment_id if service.service_id else ""
     records = {}
     for key, address in addresses_by_key(attachment).items():
         ip = parse_interface(address).ip
@@ -139,6 +147,7 @@ def endpoint_records(
             service_disabled=is_draining or service.stage is not Stage.SERVING,
             starting=starting and not is_draining,
             portless=service.portless,
+            task_id="" if task_id == task_id_in(attachment.container_name) else task_id,
             balancing=None if balancing == Balancing() else balancing,
         )
     return records

@@ -123,6 +123,7 @@ class NetworkService:
                 local.restored.set()
                 self.events.check_tasks()
                 group.create_task(local.run())
+                group.create_task(local.exchange.follow_live_tasks(self._session))
                 while True:
                     await asyncio.sleep(NAMESPACE_CHECK)
                     await self.networks.detach_vanished()

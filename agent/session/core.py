@@ -48,6 +48,7 @@ from swarm.model import (
     TaskState,
     TaskStatus,
 )
+from swarm.presence import LiveTasks
 from swarm.timing import (
     ANSWER_TIMEOUT,
     ASK_OTHERS_PERIODS,
@@ -128,6 +129,7 @@ class SessionCore:
         keys: network encryption keys.
         removed: the addresses of nodes that were recently removed from the cluster.
         unconfirmed_services: the services that count on a node that is absent since a restore.
+        live_tasks: the leader's last list of the tasks on impaired and absent nodes.
         peer: the current or last manager.
         last_error: why the last session ended; empty while one is active.
     """
@@ -147,6 +149,7 @@ class SessionCore:
         self._desired_role = role
         self._root_pem = root_pem
         self.removed: frozenset[str] = frozenset()
+        self.live_tasks = LiveTasks()
         self.unconfirmed_services: frozenset[str] = frozenset()
         self.assignments = Assignments(node_id)
         self._statuses: dict[str, TaskStatus] = {}
@@ -338,6 +341,7 @@ class SessionCore:
             self._outputs.append(RootOffered(root_pem=update.root_ca))
         self._update_keys(update.keys)
         self.unconfirmed_services = update.unconfirmed_services
+        self.live_tasks = update.live_tasks
         removed = frozenset(update.removed_addresses)
         if removed != self.removed:
             self.removed = removed

@@ -8,6 +8,7 @@ from enum import StrEnum
 from typing import NamedTuple, TypeAlias
 
 from swarm.model import Driver, EncryptionKey, Node, NodeRole, Peer, Task, TaskStatus, WeightedPeer
+from swarm.presence import LiveTasks
 
 
 class SessionPhase(StrEnum):
@@ -34,6 +35,7 @@ class SessionUpdate:
     root_ca: bytes = b""
     removed_addresses: tuple[str, ...] = ()
     unconfirmed_services: frozenset[str] = frozenset()
+    live_tasks: LiveTasks = field(default_factory=LiveTasks)
 
 
 FileKey: TypeAlias = tuple[str, str]

@@ -57,6 +57,7 @@ from swarm.model import (
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
 from swarm.net.tls import TlsFault
+from swarm.presence import LiveTasks
 from swarm.reports.session import explain_no_session
 from swarm.timing import PROBE_PERIODS
 
@@ -171,6 +172,11 @@ class Session:
     @property
     def unconfirmed_services(self) -> frozenset[str]:
         return self._core.unconfirmed_services
+
+    @property
+    def live_tasks(self) -> LiveTasks:
+        """The leader's list. It is empty without a session, because it would miss new tasks."""
+        return self._core.live_tasks if self.phase is SessionPhase.ACTIVE else LiveTasks()
 
     @property
     def node(self) -> Node | None:

@@ -19,12 +19,14 @@ from swarm.contract import RETRY_AFTER_KEY
 from swarm.errors import WireError
 from swarm.identity.certs import MAX_PEM
 from swarm.model import Driver, EncryptionKey, Network, Node, Task, WeightedPeer
+from swarm.presence import LiveTasks
 from swarm.util.ip import IPNetwork
 
 MAX_MANAGERS: Final = 64
 MAX_KEYS: Final = 32
 MAX_REMOVED: Final = 65_536
 MAX_UNCONFIRMED: Final = 1 << 20
+MAX_LISTED: Final = 65_536
 MAX_ID: Final = 128
 """Maximum length of a session ID, task ID or sequence number. Real ones are 25 at most."""
 MAX_ADDRESS: Final = 280
@@ -58,6 +60,8 @@ def session_untrusted(message: dispatcher_pb2.SessionMessage) -> SessionUpdate:
         raise WireError(f"the root certificate is larger than {MAX_PEM} bytes")
     _check_count("removed nodes", len(message.removed_addresses), MAX_REMOVED)
     _check_count("unconfirmed services", len(message.unconfirmed_services), MAX_UNCONFIRMED)
+    _check_count("listed nodes", len(message.listed_addresses), MAX_LISTED)
+    _check_count("live tasks", len(message.live_tasks), MAX_LISTED)
     node = None
     if message.HasField("node"):
         _check_count("attachments", len(message.node.attachments), MAX_ATTACHMENTS)
@@ -74,6 +78,9 @@ def session_untrusted(message: dispatcher_pb2.SessionMessage) -> SessionUpdate:
         root_ca=message.root_ca,
         removed_addresses=tuple(message.removed_addresses),
         unconfirmed_services=frozenset(message.unconfirmed_services),
+        live_tasks=LiveTasks(
+            addresses=frozenset(message.listed_addresses), task_ids=frozenset(message.live_tasks)
+        ),
     )
 
 

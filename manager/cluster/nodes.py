@@ -158,6 +158,11 @@ def set_lease(tx: Transaction, node_id: str, lease: NodeLease | None) -> None:
         tx.update(replace(node, status=replace(node.status, lease=lease)))
 
 
+def set_keeper_answers(tx: Transaction, node_id: str, *, answers: bool) -> None:
+    """Store whether the keeper of a node that is down answers, for ``is_down_with_keeper``."""
+    set_lease(tx, node_id, NodeLease() if answers else None)
+
+
 def update_node(
     tx: Transaction,
     node: Node,

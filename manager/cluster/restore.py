@@ -10,9 +10,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from manager.cluster.nodes import set_keeper_answers
 from manager.store import Transaction, View
 from swarm.contract import UNSEEN_LABEL
 from swarm.model import NodeState, NodeStatus, TaskState
+from swarm.presence import is_down_with_keeper
 from swarm.reports.restore import NOT_CONNECTED, is_unseen
 
 MIN_CLOCK_JUMP: Final = 1 << 20
@@ -28,8 +30,12 @@ def mark_unseen_nodes(tx: Transaction, manager_id: str) -> None:
         labels = {**description.engine.labels, UNSEEN_LABEL: "true"}
         description = replace(description, engine=replace(description.engine, labels=labels))
         state = NodeState.DOWN if node.status.state is NodeState.DOWN else NodeState.UNKNOWN
-        status = NodeStatus(state=state, message=NOT_CONNECTED, addr=node.status.addr)
+        status = NodeStatus(
+            state=state, message=NOT_CONNECTED, addr=node.status.addr, keeper=node.status.keeper
+        )
         tx.update(replace(node, description=description, status=status))
+        if is_down_with_keeper(node):
+            set_keeper_answers(tx, node.id, answers=True)
 
 
 def skip_used_key_times(tx: Transaction, entropy: Callable[[int], bytes]) -> None:

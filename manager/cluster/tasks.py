@@ -44,7 +44,7 @@ from swarm.model import (
     TaskStatus,
     Version,
 )
-from swarm.presence import meaning_of
+from swarm.presence import is_down_with_keeper, meaning_of
 from swarm.scheduler.constraints import satisfies
 from swarm.specs import container_of
 from swarm.util.caching import bytes_cache
@@ -162,8 +162,7 @@ def may_run_command(view: View, task: Task) -> bool:
     """
     if is_pull_only(task):
         return False
-    node = view.nodes.get(task.node_id)
-    has_keeper = node is not None and node.status.lease is not None
+    has_keeper = is_down_with_keeper(view.nodes.get(task.node_id))
     return may_be_running(view, task) or (has_keeper and is_live(task))
 
 

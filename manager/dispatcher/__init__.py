@@ -10,9 +10,11 @@ Start with ``dispatcher``. It builds on these modules:
 - ``mass_loss``: detects that most nodes are lost at once.
 - ``assignments``: which tasks to send to a node, and in which order.
 - ``clones``: detects hosts that use the identity of another node.
+- ``task_status``: how reports change a task's status.
+- ``live_tasks``: which tasks of impaired and absent nodes should still get traffic.
 - ``admission``: limits how many sessions are opened at once.
 - ``stop_leases``: how long to wait for a stopped daemon.
-- ``keepers``: stops tasks on nodes that have no daemon.
+- ``keepers``: watches and stops tasks on nodes that have no daemon, through ``keeper_client``.
 
-The first four do no I/O and read no clock.
+The first six do no I/O and read no clock.
 """

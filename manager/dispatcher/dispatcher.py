@@ -44,10 +44,12 @@ from manager.dispatcher.assignments import (
     load_balancers,
 )
 from manager.dispatcher.clones import Clones
-from manager.dispatcher.keepers import AskKeeper, Keepers
+from manager.dispatcher.keeper_client import AskKeeper
+from manager.dispatcher.keepers import Keepers
 from manager.dispatcher.mass_loss import is_drained, is_mass_loss
 from manager.dispatcher.sessions import Sessions, heartbeat_period
 from manager.dispatcher.stop_leases import StopLeases
+from manager.dispatcher.task_status import after_report
 from manager.store import Change, Store, Transaction
 from swarm.errors import (
     InvariantError,
@@ -71,13 +73,12 @@ from swarm.model import (
     Secret,
     Service,
     Task,
-    TaskState,
     TaskStatus,
     WeightedPeer,
 )
 from swarm.net.pacer import Pacer
 from swarm.net.sockets import split_target
-from swarm.presence import MASS_LOSS, MEANINGS, Presence, Signal, presence_of, signal_of
+from swarm.presence import MASS_LOSS, MEANINGS, LiveTasks, Presence, Signal, presence_of, signal_of
 from swarm.reports.stalls import Part
 from swarm.timing import MISSED_HEARTBEATS
 from swarm.util.durations import SECOND
@@ -127,6 +128,7 @@ class SessionMessage:
     root: bytes
     removed_addresses: tuple[str, ...] = ()
     unconfirmed_services: tuple[str, ...] = ()
+    live_tasks: LiveTasks = field(default_factory=LiveTasks)
 
     def relevant(self) -> SessionMessage:
         """Return a copy to compare, without the node's status, metadata and description."""
@@ -225,7 +227,7 @@ class Dispatcher:
                 group.create_task(self._wake_all())
                 group.create_task(watch(self._expire))
                 if self._ask_keeper is not None:
-                    group.create_task(self._keepers.run(self._ask_keeper))
+                    group.create_task(self._keepers.run(self._ask_keeper, self._all_changed.set))
         finally:
             self._running = False
             self.ready.clear()
@@ -426,7 +428,7 @@ class Dispatcher:
                 continue
             if task.node_id != node_id:
                 raise PermissionDeniedError(f"cannot update a task of another node: {task.id}")
-            has_changes = has_changes or _is_newer_status(task, status)
+            has_changes = has_changes or after_report(task, status) is not None
         if not has_changes:
             return  # Avoid writing a log entry.
         applied_by = ", ".join(sorted(self._managers()))
@@ -434,8 +436,8 @@ class Dispatcher:
         def build(tx: Transaction, update: tuple[str, TaskStatus]) -> None:
             task_id, status = update
             task = tx.tasks.get(task_id)
-            if task is not None and task.node_id == node_id and _is_newer_status(task, status):
-                stored = replace(status, applied_by=applied_by, applied_at=tx.now)
+            if task is not None and task.node_id == node_id and (new := after_report(task, status)):
+                stored = replace(new, applied_by=applied_by, applied_at=tx.now)
                 tx.update(replace(task, status=stored))
 
         await transact_in_batches(self._store, updates, build)
@@ -525,6 +527,7 @@ class Dispatcher:
         for manager_id, status in sorted(self._managers().items()):
             peer = Peer(node_id=manager_id, addr=status.addr)
             managers.append(WeightedPeer(peer=peer, weight=MANAGER_WEIGHT))
+        is_ours = runs_own_agent(node.description)
         return SessionMessage(
             session_id=streams.session_id,
             node=node,
@@ -533,6 +536,7 @@ class Dispatcher:
             root=cluster.root_ca.ca_cert,
             removed_addresses=removed_addresses(view, self._clock.wall()),
             unconfirmed_services=self._unconfirmed_services,
+            live_tasks=self._keepers.live_tasks if is_ours else LiveTasks(),
         )
 
     async def _wait(self, event: asyncio.Event, until: int | None) -> None:
@@ -559,6 +563,7 @@ class Dispatcher:
             if batch is None:
                 await self._read_all()
             self._follow_restore()
+            self._keepers.follow_removals(batch or ())
             nodes = 0
             for change in batch or ():
                 self._handle(change)
@@ -743,14 +748,6 @@ class Dispatcher:
         if reason := self._stop_leases.why_ended(node_id):
             return f"{HEARTBEAT_FAILURE}: its daemon is stopped or locked, and {reason}"
         return HEARTBEAT_FAILURE
-
-
-def _is_newer_status(task: Task, status: TaskStatus) -> bool:
-    """Return whether a reported status changes a task without moving it to an earlier state."""
-    if task.status.state is TaskState.SHUTDOWN and status.state is TaskState.FAILED:
-        return False  # a restarted agent has found the exit code that the stop signal caused
-    current = replace(task.status, applied_by=status.applied_by, applied_at=status.applied_at)
-    return status.state >= task.status.state and status != current
 
 
 async def _paced(streams: Iterable[_Streams]) -> AsyncIterator[_Streams]:

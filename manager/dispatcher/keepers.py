@@ -1,54 +1,40 @@
-"""Sends stop orders to the keepers of nodes that have no daemon, and stores their answers.
+"""Asks the keepers of nodes that have no daemon which tasks run, and sends them stop orders.
 
-This module decides nothing about tasks. Once a node is down, it passes on the stops that the
-scheduler has ordered, as the node's assignments would. For as long as the keeper answers, the node
-keeps a lease in its status, which makes replacements wait until their predecessors have ended.
+This module decides nothing about tasks. It passes on the stops that the scheduler has ordered, as
+the node's assignments would, and stores the answers. While the keeper of a node that is down
+answers, replacements wait until their predecessors have ended.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import itertools
 import random
-import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, TypeAlias
+from typing import Final
 
 from manager.clock import Clock
 from manager.cluster.changes import transact_in_batches
-from manager.cluster.nodes import set_lease
+from manager.cluster.nodes import set_keeper_answers
 from manager.cluster.tasks import is_active, is_live
+from manager.dispatcher.keeper_client import AskKeeper
+from manager.dispatcher.live_tasks import list_live_tasks, may_be_announced
 from manager.dispatcher.sessions import Sessions
-from manager.store import Store, Transaction
+from manager.dispatcher.task_status import after_exit, after_stop
+from manager.store import Change, Store, Transaction, View
 from swarm import keeper_protocol, timing
-from swarm.contract import GOSSIP_PORT
 from swarm.errors import WireError
-from swarm.keeper_protocol import MAX_ORDER, MAX_TASKS, NONCE_SIZE
-from swarm.model import KeeperContact, Node, NodeLease, TaskState
-from swarm.presence import meaning_of
+from swarm.keeper_protocol import MAX_TASKS, NONCE_SIZE
+from swarm.model import KeeperContact, Node, Task, TaskState, TaskStatus
+from swarm.presence import LiveTasks, is_down_with_keeper, meaning_of
 from swarm.util.durations import SECOND
 
 SILENT_ROUNDS: Final = 5
 """A keeper that has stopped answering is asked only once in this many rounds."""
 
-AskKeeper: TypeAlias = Callable[[str, bytes], Awaitable[bytes | None]]
-"""The signature of :func:`ask_keeper`."""
-
-
-async def ask_keeper(address: str, order: bytes, port: int = GOSSIP_PORT) -> bytes | None:
-    """Send an order to a keeper, and return the reply. Return None if none arrives in time."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    # A socket each, so that datagrams that wait for a dead host's MAC fill no shared buffer. It is
-    # not connected, because a host with several addresses may reply from another one.
-    with (
-        contextlib.suppress(OSError),
-        socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock,
-    ):
-        sock.sendto(order, (address, port))
-        async with asyncio.timeout(timing.KEEPER_TIMEOUT):
-            return await asyncio.get_running_loop().sock_recv(sock, MAX_ORDER)
-    return None
+NODES_PER_ROUND: Final = 200
+"""The list of live tasks, which goes to every node, waits one round for each this many nodes."""
 
 
 @dataclass(slots=True)
@@ -61,6 +47,8 @@ class _Keeper:
         wanted_lease: the lease that it asks for, in nanoseconds, or 0.
         tasks: the IDs of the node's live service tasks, and of those that were deleted unconfirmed.
         ended: those of them whose stop it has confirmed.
+        exited: those of them that have exited by themselves.
+        stop_at: the monotonic time from which each unwanted task is ordered to stop.
     """
 
     contact: KeeperContact
@@ -69,6 +57,8 @@ class _Keeper:
     wanted_lease: int = 0
     tasks: Sequence[str] = ()
     ended: set[str] = field(default_factory=set)
+    exited: set[str] = field(default_factory=set)
+    stop_at: dict[str, int] = field(default_factory=dict)
 
     @property
     def unconfirmed(self) -> list[str]:
@@ -76,9 +66,14 @@ class _Keeper:
 
 
 class Keepers:
-    """Keeps in touch with the keepers of absent nodes during one term of the leader."""
+    """Keeps in touch with the keepers of absent nodes during one term of the leader.
+
+    Attributes:
+        live_tasks: the current list for the nodes' sessions.
+    """
 
     def __init__(self, store: Store, sessions: Sessions, clock: Clock, rng: random.Random) -> None:
+        self.live_tasks = LiveTasks()
         self._store = store
         self._sessions = sessions
         self._clock = clock
@@ -87,9 +82,17 @@ class Keepers:
 
     def take_over(self, node: Node) -> None:
         """Assume that a keeper that has answered the previous leader still answers."""
-        status = node.status
-        if status.keeper and status.lease and not meaning_of(node).runs_tasks:
-            self._keepers[node.id] = _Keeper(status.keeper, has_answered=True)
+        if node.status.keeper and is_down_with_keeper(node):
+            tasks = _live_task_ids(self._store.view, node.id)
+            self._keepers[node.id] = _Keeper(node.status.keeper, has_answered=True, tasks=tasks)
+
+    def follow_removals(self, changes: Sequence[Change]) -> None:
+        """Track the keepers of removed nodes, whose daemons may have ended only just now."""
+        for change in changes:
+            node = change.old
+            if change.new is None and isinstance(node, Node) and node.status.keeper:
+                keeper = self._keepers.setdefault(node.id, _Keeper(node.status.keeper))
+                keeper.tasks = sorted({*keeper.tasks, *_given_up(changes, node.id)})
 
     def forget(self, node_id: str) -> None:
         """Forget the keeper of a node whose daemon has opened a session."""
@@ -104,31 +107,35 @@ class Keepers:
         limit = max(timeout, timing.MIN_HOST_SILENCE)
         return keeper.unanswered * timing.KEEPER_INTERVAL > limit
 
+    def _is_heard(self, keeper: _Keeper) -> bool:
+        return keeper.has_answered and not self._is_silent(keeper)
+
     def _answers(self, node_id: str) -> bool:
+        """Return whether a node's keeper answers. One without tasks is no longer asked."""
         keeper = self._keepers.get(node_id)
-        return keeper is not None and keeper.has_answered and not self.is_silent(node_id)
+        return keeper is not None and bool(keeper.tasks) and self._is_heard(keeper)
 
     def wanted_lease(self, node_id: str) -> int:
         """Return the lease that a node's keeper asks for, in nanoseconds, or 0."""
         return self._keepers[node_id].wanted_lease if self._answers(node_id) else 0
 
-    async def run(self, ask: AskKeeper) -> None:
-        """Send each absent node's keeper an order in every round, until cancelled."""
+    async def run(self, ask: AskKeeper, list_changed: Callable[[], None]) -> None:
+        """Ask each absent node's keeper in every round, and update the list, until cancelled."""
         async with asyncio.TaskGroup() as group:
-            while True:
+            for round_number in itertools.count():
                 self._find_keepers()
-                for node_id, keeper in self._keepers.items():
-                    keeper.unanswered += 1
-                    if self.is_silent(node_id) and keeper.unanswered % SILENT_ROUNDS:
-                        continue
-                    task_ids = self._tasks_to_stop(node_id, keeper)
-                    for start in range(0, len(task_ids) or 1, MAX_TASKS):
-                        batch = task_ids[start : start + MAX_TASKS]
-                        group.create_task(self._send_order(ask, keeper, batch))
+                if round_number % (len(self._store.view.nodes) // NODES_PER_ROUND + 1) == 0:
+                    before = self.live_tasks
+                    self._list_and_schedule_stops()
+                    if self.live_tasks != before:
+                        list_changed()
+                for keeper in self._keepers.values():
+                    if keeper.tasks:
+                        self._ask(ask, keeper, group)
                 await asyncio.sleep(timing.KEEPER_INTERVAL)
 
     def _find_keepers(self) -> None:
-        """Track the keepers of absent nodes for as long as these have tasks that may run.
+        """Track the keepers of absent nodes that have tasks that may run, or had such tasks.
 
         That includes nodes that have been removed since, unless their keepers are silent.
         """
@@ -140,74 +147,130 @@ class Keepers:
                 continue
             keeper = known.get(node.id) or _Keeper(node.status.keeper)
             keeper.contact = node.status.keeper
-            live = filter(is_live, view.tasks.by_node(node.id))
             deleted = [it for it in keeper.unconfirmed if it not in view.tasks]
-            keeper.tasks = [task.id for task in live if task.spec.attachment is None] + deleted
-            if keeper.tasks:
+            keeper.tasks = _live_task_ids(view, node.id) + deleted
+            if keeper.tasks or self._is_heard(keeper):
                 self._keepers[node.id] = keeper
         for node_id, keeper in known.items():
             is_silent = self._is_silent(keeper)
             if node_id not in view.nodes and keeper.unconfirmed and not is_silent:
                 self._keepers[node_id] = keeper
 
-    def _tasks_to_stop(self, node_id: str, keeper: _Keeper) -> list[str]:
+    def _list_and_schedule_stops(self) -> None:
+        """Update the list, and delay the stop of each task that it omits until nodes have it."""
+        view = self._store.view
+        keepers = self._keepers
+        stopping = {node_id: self._tasks_to_stop(node_id) for node_id in keepers}
+        heard = {
+            node_id: ids for node_id, ids in stopping.items() if self._is_heard(keepers[node_id])
+        }
+        live = self.live_tasks = list_live_tasks(view, heard)
+        now = self._clock.monotonic()
+        for node_id, keeper in keepers.items():
+            earlier, keeper.stop_at = keeper.stop_at, {}
+            for task_id in sorted(stopping[node_id]):
+                task = view.tasks.get(task_id)
+                is_omitted = task and may_be_announced(task) and task_id not in live.task_ids
+                delay = timing.UNLIST_DELAY if is_omitted else 0
+                keeper.stop_at[task_id] = earlier.get(task_id, now + round(delay * SECOND))
+
+    def _tasks_to_stop(self, node_id: str) -> set[str]:
         view = self._store.view
         node = view.nodes.get(node_id)
-        if meaning_of(node).runs_tasks:
-            return []  # The daemon may still return, and would drain the tasks' connections first.
+        unconfirmed = set(self._keepers[node_id].unconfirmed)
         if node is None:
-            return keeper.unconfirmed
-        wanted = {task.id for task in view.tasks.by_node(node_id) if is_active(task)}
-        return [task_id for task_id in keeper.unconfirmed if task_id not in wanted]
+            return unconfirmed
+        tasks = view.tasks.by_node(node_id)
+        if not meaning_of(node).runs_tasks:
+            return unconfirmed - {task.id for task in tasks if is_active(task)}
+        # The daemon may still return, and would first move clients to the service's other tasks.
+        removed = [task for task in tasks if task.desired_state is TaskState.REMOVE]
+        services = {task.service_id for task in removed}
+        continuing = {it for it in services if any(map(is_active, view.tasks.by_service(it)))}
+        return unconfirmed & {task.id for task in removed if task.service_id not in continuing}
 
-    async def _send_order(self, ask: AskKeeper, keeper: _Keeper, task_ids: Sequence[str]) -> None:
+    def _ask(self, ask: AskKeeper, keeper: _Keeper, group: asyncio.TaskGroup) -> None:
+        """Send a keeper this round's orders and queries."""
+        keeper.unanswered += 1
+        if self._is_silent(keeper) and keeper.unanswered % SILENT_ROUNDS:
+            return
+        now = self._clock.monotonic()
+        due = [task_id for task_id, at in keeper.stop_at.items() if at <= now]
+        for batch in _batches(due) or [()]:
+            group.create_task(self._send(ask, keeper, batch, is_order=True))
+        if self._is_heard(keeper):
+            for batch in _batches([it for it in keeper.unconfirmed if it not in keeper.exited]):
+                group.create_task(self._send(ask, keeper, batch, is_order=False))
+
+    async def _send(
+        self, ask: AskKeeper, keeper: _Keeper, task_ids: Sequence[str], *, is_order: bool
+    ) -> None:
         contact = keeper.contact
-        order = keeper_protocol.encode_order(contact.key, self._rng.randbytes(NONCE_SIZE), task_ids)
-        reply = await ask(contact.address, order)
+        encode = keeper_protocol.encode_order if is_order else keeper_protocol.encode_query
+        request = encode(contact.key, self._rng.randbytes(NONCE_SIZE), task_ids)
+        reply = await ask(contact.address, request)
         try:
-            answer = keeper_protocol.answer_untrusted(contact.key, order, reply or b"")
+            answer = keeper_protocol.answer_untrusted(contact.key, request, reply or b"")
         except WireError:
             return
         keeper.has_answered = True
         keeper.unanswered = 0
         keeper.wanted_lease = answer.lease * SECOND
+        gone = keeper.ended if is_order else keeper.exited
         for task_id, is_running in zip(task_ids, answer.running, strict=True):
             if not is_running:
-                keeper.ended.add(task_id)
+                gone.add(task_id)
 
     async def review(self) -> None:
-        """Store the confirmed stops, and which of the nodes that are down have a keeper."""
-        ended = [
-            task_id
-            for keeper in self._keepers.values()
-            for task_id in keeper.tasks
-            if task_id in keeper.ended
-        ]
-        await transact_in_batches(self._store, ended, _store_stop)
+        """Store the stops and exits, and which of the nodes that are down have a keeper."""
+        view = self._store.view
+        task_ids = (task_id for keeper in self._keepers.values() for task_id in keeper.tasks)
+        changed = [task_id for task_id in task_ids if self._new_status(view, task_id)]
+        await transact_in_batches(self._store, changed, self._store_status)
         outdated = [node.id for node in self._store.view.nodes if self._is_outdated(node)]
         await transact_in_batches(self._store, outdated, self.store_reachability)
 
+    def _new_status(self, view: View, task_id: str) -> TaskStatus | None:
+        """Return a task's status according to its keeper, or None if that changes nothing."""
+        task = view.tasks.get(task_id)
+        if task is None or not is_live(task) or task.node_id not in self._keepers:
+            return None
+        keeper = self._keepers[task.node_id]
+        if task_id in keeper.exited:
+            status = after_exit(view, task)
+            return None if status == task.status else status
+        return after_stop(task) if task_id in keeper.ended else None
+
+    def _store_status(self, tx: Transaction, task_id: str) -> None:
+        if status := self._new_status(tx, task_id):
+            status = replace(status, timestamp=tx.now, applied_at=tx.now)
+            tx.update(replace(tx.tasks.require(task_id), status=status))
+
     def _is_outdated(self, node: Node) -> bool:
-        has_lease = node.status.lease is not None
-        return not meaning_of(node).runs_tasks and has_lease != self._answers(node.id)
+        is_down = not meaning_of(node).runs_tasks
+        return is_down and is_down_with_keeper(node) != self._answers(node.id)
 
     def store_reachability(self, tx: Transaction, node_id: str) -> None:
-        """Store whether a down node's keeper answers, as an empty lease in the node's status."""
+        """Store whether the keeper of a node that is down answers."""
         node = tx.nodes.get(node_id)
         if node is not None and self._is_outdated(node):
-            set_lease(tx, node_id, NodeLease() if self._answers(node_id) else None)
+            set_keeper_answers(tx, node_id, answers=self._answers(node_id))
 
 
-def _store_stop(tx: Transaction, task_id: str) -> None:
-    task = tx.tasks.get(task_id)
-    if task is not None and is_live(task):
-        status = replace(
-            task.status,
-            state=TaskState.SHUTDOWN,
-            message="shutdown",
-            err="",
-            container=task.status.container and replace(task.status.container, pid=0),
-            timestamp=tx.now,
-            applied_at=tx.now,
-        )
-        tx.update(replace(task, status=status))
+def _live_task_ids(view: View, node_id: str) -> list[str]:
+    live = filter(is_live, view.tasks.by_node(node_id))
+    return [task.id for task in live if task.spec.attachment is None]
+
+
+def _batches(task_ids: Sequence[str]) -> list[Sequence[str]]:
+    return [task_ids[start : start + MAX_TASKS] for start in range(0, len(task_ids), MAX_TASKS)]
+
+
+def _given_up(changes: Sequence[Change], node_id: str) -> Iterator[str]:
+    """Yield the IDs of a node's live service tasks that the changes end or delete."""
+    for change in changes:
+        old, new = change.old, change.new
+        if isinstance(old, Task) and old.node_id == node_id and old.spec.attachment is None:
+            stays_live = isinstance(new, Task) and is_live(new)
+            if is_live(old) and not stays_live:
+                yield old.id

@@ -10,7 +10,7 @@ from manager.ca.own_certificate import OwnCertificate
 from manager.ca.reconciler import reconcile_root_ca
 from manager.clock import Clock
 from manager.dispatcher.dispatcher import Dispatcher
-from manager.dispatcher.keepers import AskKeeper, ask_keeper
+from manager.dispatcher.keeper_client import AskKeeper, ask_keeper
 from manager.images.replicator import Replicator
 from manager.process.autolock import Autolock
 from manager.process.join import report_address

@@ -156,6 +156,8 @@ def encode_session(message: SessionMessage) -> pb.SessionMessage:
         root_ca=message.root,
         removed_addresses=message.removed_addresses,
         unconfirmed_services=message.unconfirmed_services,
+        listed_addresses=sorted(message.live_tasks.addresses),
+        live_tasks=sorted(message.live_tasks.task_ids),
     )
 
 

@@ -10,7 +10,7 @@ from manager.scheduler.slots import Slot
 from manager.store import View, name_of
 from swarm.contract import ENGINE_PROBLEM_LABEL
 from swarm.model import Node, Task, TaskState
-from swarm.presence import meaning_of
+from swarm.presence import is_down_with_keeper, meaning_of
 from swarm.reports.rollout import RolloutWait, WaitCause
 
 
@@ -56,7 +56,7 @@ def left_out(view: View, slots: Iterable[Slot]) -> str:
 def why_unable(node: Node, task: Task) -> str:
     """Return why a node cannot start or stop a task, or an empty string if it can."""
     if not meaning_of(node).runs_tasks:
-        if not node.status.lease:
+        if not is_down_with_keeper(node):
             return "it is down"
         # A drain is no remedy here, because it would stop the tasks that cannot move.
         return (

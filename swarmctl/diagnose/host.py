@@ -181,7 +181,7 @@ def _check_ports() -> Check:
     for protocol, port in PORTS:
         if port == VXLAN_PORT:
             continue  # Our own networks keep using it while the daemon is stopped.
-        if protocol == "UDP" and _keeper_runs():
+        if port == GOSSIP_PORT and _keeper_runs():
             continue  # The keeper holds the gossip port for stop orders.
         kind = socket.SOCK_STREAM if protocol == "TCP" else socket.SOCK_DGRAM
         if _is_taken(kind, port):

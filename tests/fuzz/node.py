@@ -141,7 +141,7 @@ def query(data: bytes) -> None:
 
 
 def stop_order(data: bytes) -> None:
-    """Port 7946, UDP, without a daemon: anybody's datagram, and then one made with the key."""
+    """Port 7946 without a daemon: anybody's request, and then one made with the key."""
     briefing = Briefing(node_id="n1", key=_KEEPER_KEY, host="", tasks={"t1": _STOPPABLE})
     processes = mock.Mock(spec=TaskProcesses)
     orders = StopOrders(briefing, {}, processes)
@@ -170,7 +170,10 @@ _PEER: Final = PeerRecord(
 )
 
 EXAMPLES: Final = {
-    "stop_order": [keeper_protocol.encode_order(b"", bytes(16), ["t1", "t2"])[:-32]],
+    "stop_order": [
+        encode(b"", bytes(16), ["t1", "t2"])[:-32]
+        for encode in (keeper_protocol.encode_order, keeper_protocol.encode_query)
+    ],
     "datagram": [wire.encode_packet(each) for each in PACKETS],
     "stream": [wire.encode_stream(each) for each in STREAMS],
     "record": [b"\0" + _ENDPOINT.encode(), b"\1" + _PEER.encode()],

@@ -98,7 +98,7 @@ def test_a_single_node_keeps_serving(is_locked):
 
 
 @pytest.mark.parametrize("old", ["m1", "w1"])
-def test_nothing_is_stopped_beside_the_last_release(tmp_path, old):
+def test_leases_and_stop_orders_work_beside_the_last_release(tmp_path, old):
     release = Release.extract(LAST, tmp_path / "old")
     with clean_lab("lease") as lab:
         lab.up(managers=1, workers=1)
@@ -114,10 +114,9 @@ def test_nothing_is_stopped_beside_the_last_release(tmp_path, old):
             stop(lab, "w1")
             time.sleep(20)  # a node that has crashed is down by then
             assert states(swarm("m1", *TASKS, "web")) == ["w1 Running"]
-            time.sleep(STOP_LEASE)
-        lab.start("w1")
         wanted = ["m1 Running", "w1 Shutdown"]
         eventually(lambda: states(swarm("m1", *TASKS, "web")), wanted)
+        lab.start("w1")
         upgrade(lab, "w1")
         lab.await_ready("m1", 2)
         assert states(swarm("m1", *TASKS, "web")) == wanted

@@ -1,6 +1,7 @@
 """Stop orders to the real keeper process, in a network namespace of the test's own."""
 
 import asyncio
+import contextlib
 import os
 import signal
 import socket
@@ -15,12 +16,14 @@ from agent.keeper import order_files, protocol, shell
 from agent.keeper.activation import SocketActivation
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
+from agent.keeper.order_port import CONNECTION_LIMITS
 from agent.keeper.orders import Briefing, StoppableTask
 from agent.keeper.protocol import GUARD, ORDERS, PORT, Held
-from manager.dispatcher.keepers import ask_keeper
+from manager.dispatcher.keeper_client import ask_keeper
 from swarm import keeper_protocol
 from swarm.contract import GOSSIP_PORT
 from swarm.linux import libc
+from swarm.linux.nftables import Nftables
 
 pytestmark = [pytest.mark.long, pytest.mark.netns]
 
@@ -70,9 +73,9 @@ def stop_daemon(run_dir, task, *, stop_signal="USR1", grace=60, container=":"):
     return keeper._process
 
 
-def ask(*task_ids):
+def ask(*task_ids, encode=keeper_protocol.encode_order):
     """Return whether each task still runs, or None if no keeper answers."""
-    order = keeper_protocol.encode_order(KEY, os.urandom(16), task_ids)
+    order = encode(KEY, os.urandom(16), task_ids)
     reply = asyncio.run(ask_keeper("127.0.0.1", order))
     return reply and keeper_protocol.answer_untrusted(KEY, order, reply).running
 
@@ -105,6 +108,44 @@ def test_a_task_is_stopped_on_an_order(run_dir, task, stop_signal, grace, ended_
     eventually(lambda: ask("t1"), (False,))
     assert task.wait() == -ended_by
     assert list(order_files.stop_signals(run_dir)) == ["t1"]
+
+
+def filter_input(*rules):
+    with Nftables() as nft:
+        chain = "type filter hook input priority 0; " + "; ".join(rules)
+        nft.run(f"add table inet t\nflush table inet t\ntable inet t {{ chain c {{ {chain}; }}; }}")
+
+
+def test_answers_pass_a_stateless_firewall_and_orders_also_work_over_udp(run_dir, task):
+    stop_daemon(run_dir, task)
+    await_listening()
+    filter_input(f"tcp dport {GOSSIP_PORT} reject with tcp reset")  # like a keeper of 0.8
+    eventually(ask, ())
+    filter_input(f"th dport {GOSSIP_PORT} accept", "tcp flags ack accept", "drop")
+    eventually(lambda: ask("t1", encode=keeper_protocol.encode_query), (True,))
+    assert task.poll() is None
+    task.kill()
+    eventually(lambda: ask("t1", encode=keeper_protocol.encode_query), (False,))
+
+
+def test_gossip_and_idle_connections_do_not_keep_the_leader_out(run_dir, task):
+    stop_daemon(run_dir, task)
+    await_listening()
+    eventually(ask, ())
+    with contextlib.ExitStack() as stack:
+        oldest, *_, gossip, slow = (
+            stack.enter_context(socket.create_connection(("127.0.0.1", GOSSIP_PORT), 60))
+            for _ in range(CONNECTION_LIMITS.address + 1)
+        )
+        assert oldest.recv(1) == b""
+        gossip.sendall(b"\x0a")
+        assert gossip.recv(1) == b""
+        order = keeper_protocol.encode_order(KEY, bytes(16), [])
+        slow.sendall(order[:5])
+        eventually(ask, ())
+        slow.sendall(order[5:])
+        slow.shutdown(socket.SHUT_WR)
+        assert keeper_protocol.answer_untrusted(KEY, order, slow.recv(100)).running == ()
 
 
 def test_a_process_that_has_reused_the_pid_is_left_alone(run_dir, task):

@@ -4,18 +4,20 @@ from dataclasses import replace
 
 import pytest
 from support.managers.scheduling.dispatched import DispatchedSwarm
-from support.managers.scheduling.queries import deploy, running, seconds_until, status
+from support.managers.scheduling.queries import deploy, end, running, seconds_until, status
 from support.managers.scheduling.services import labelled, scaled
 from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.cluster.networks import create_network
 from manager.cluster.nodes import remove_node
+from manager.cluster.restore import mark_unseen_nodes
 from manager.cluster.service_status import count_tasks, desired_state_for_clients
 from manager.cluster.tasks import attach_container, delete_task
+from manager.dispatcher.task_status import EXITED
 from swarm import model
 from swarm.contract import STICKY_LABEL
 from swarm.model import NodeAvailability, NodeState, TaskState
-from swarm.presence import Presence, presence_of
+from swarm.presence import LiveTasks, Presence, presence_of
 
 
 def on(network):
@@ -76,6 +78,13 @@ def deploy_on_n5(swarm, spec):
     set_others(swarm, NodeAvailability.PAUSE)
     deploy(swarm.world, spec)
     set_others(swarm, NodeAvailability.ACTIVE)
+
+
+def only_n5(world):
+    """Return constraints that only n5 meets."""
+    for node_id in ("n1", "n2", "n3", "n4"):
+        world.set_label(node_id, "no")
+    return ["node.labels.ok==yes"]
 
 
 def signalled(swarm):
@@ -187,11 +196,14 @@ def test_a_drain_ends_it_and_stops_all_tasks(swarm):
     assert node(swarm).status.lease is None
 
 
-def test_the_tasks_of_a_removed_node_are_stopped(swarm, monkeypatch):
-    swarm.world.run(5)
+@pytest.mark.parametrize("seconds", [0, 20])
+def test_the_tasks_of_a_removed_node_are_stopped(healthy, monkeypatch, seconds):
+    swarm = healthy
+    swarm.crash_daemon("n5", 45)
+    swarm.world.run(seconds)
     # The world's checker knows a fixed set of nodes.
     monkeypatch.setattr(swarm.world.checker, "check", lambda _: None)
-    swarm.world.call(lambda tx: remove_node(tx, "n5", {}, force=False))
+    swarm.world.call(lambda tx: remove_node(tx, "n5", {}, force=not seconds))
     swarm.world.run(3)
     assert signalled(swarm) == [("agent", "TERM"), ("web", "TERM")]
 
@@ -206,9 +218,7 @@ def test_a_task_that_was_deleted_is_stopped(swarm, monkeypatch):
 
 def test_only_tasks_with_a_prepared_replacement_are_stopped(healthy):
     spec = healthy.world.spec
-    for node_id in ("n1", "n2", "n3", "n4"):
-        healthy.world.set_label(node_id, "no")
-    deploy(healthy.world, spec("pinned", constraints=["node.labels.ok==yes"]))
+    deploy(healthy.world, spec("pinned", constraints=only_n5(healthy.world)))
     deploy_on_n5(healthy, spec("once", condition="none"))
     deploy_on_n5(healthy, labelled(spec("sticky", volume="data"), {STICKY_LABEL: "true"}))
     deploy(healthy.world, spec("crowded", replicas=5, gpus=1))
@@ -305,3 +315,107 @@ def test_clients_skip_a_kept_task_while_its_node_is_down(swarm):
     swarm.connect("n5")
     swarm.world.run(5)
     assert shown() == (TaskState.RUNNING, 5)
+
+
+def pin_two_replicas(swarm, **settings):
+    """Run both replicas of ``db`` on n5, and return its tasks."""
+    spec = swarm.world.spec("db", replicas=2, constraints=only_n5(swarm.world), **settings)
+    deploy(swarm.world, replace(spec, task=replace(spec.task, networks=(on("blue"),))))
+    return running(swarm.world, "db")
+
+
+def listed(swarm, tasks):
+    live = swarm.live_tasks()
+    assert live.addresses == {"n5"}
+    return [task.id in live.task_ids for task in tasks]
+
+
+@pytest.mark.parametrize(
+    ("condition", "in_lease", "afterwards"),
+    [
+        ("any", "SHUTDOWN", "SHUTDOWN"),
+        ("on_failure", "RUNNING", "SHUTDOWN"),
+        ("none", "RUNNING", "RUNNING"),
+    ],
+)
+def test_an_exit_is_stored_and_unlisted_but_no_exit_code_is_guessed(
+    healthy, condition, in_lease, afterwards
+):
+    world = healthy.world
+    tasks = pin_two_replicas(healthy, condition=condition)
+    healthy.stop_daemon("n5")
+    world.run(3)
+    assert listed(healthy, tasks) == [True, True]
+    end(world, tasks[0])
+    for seconds, state in (6, in_lease), (50, afterwards):
+        world.run(seconds)
+        stored = world.store.view.tasks.require(tasks[0].id).status
+        assert (stored.state.name, stored.err) == (state, EXITED)
+        assert listed(healthy, tasks) == [False, True]
+        healthy.resign()
+        healthy.lead()
+
+
+def test_a_job_that_finishes_without_its_daemon_and_cannot_move_runs_once(healthy):
+    world = healthy.world
+    world.create(world.spec("job", "job", constraints=only_n5(world)))
+    seconds_until(world, lambda: running(world, "job"))
+    (task,) = running(world, "job")
+    healthy.stop_daemon("n5")
+    end(world, task, TaskState.COMPLETE)
+    world.run(60)
+    assert world.store.view.tasks.require(task.id).status.err == EXITED
+    healthy.connect("n5")
+    world.run(30)
+    assert [it.id for it in world.store.view.tasks.by_service("job")] == [task.id]
+    assert count_tasks(world.store.view, "job").completed == 1
+
+
+def test_a_surplus_task_serves_through_the_lease_and_is_unlisted_before_its_stop(healthy):
+    world = healthy.world
+    tasks = pin_two_replicas(healthy)
+    healthy.stop_daemon("n5")
+    world.update("db", lambda spec: scaled(spec, 1))
+    world.run(40)
+    assert listed(healthy, tasks) == [True, True]
+    seconds_until(world, lambda: sum(listed(healthy, tasks)) == 1)
+    assert 1.9 < seconds_until(world, lambda: ("db", "TERM") in signalled(healthy)) < 3.1
+    world.run(5)
+    assert listed(healthy, tasks) == [task.id in world.agents.containers for task in tasks]
+
+
+def test_services_that_end_do_not_wait_for_the_lease(swarm):
+    swarm.world.remove("agent")
+    swarm.world.update("web", lambda spec: scaled(spec, 0))
+    swarm.world.run(6)
+    assert signalled(swarm) == [("agent", "TERM"), ("web", "TERM")]
+    assert swarm.live_tasks() == LiveTasks(addresses=frozenset({"n5"}))
+
+
+def test_an_impaired_node_is_listed_unless_its_tasks_do_not_fit(healthy, monkeypatch):
+    tasks = pin_two_replicas(healthy)
+    assert healthy.live_tasks() == LiveTasks()
+    healthy.impair("n5")
+    end(healthy.world, tasks[0])
+    healthy.world.run(2)
+    assert listed(healthy, tasks) == [False, True]
+    monkeypatch.setattr("manager.dispatcher.live_tasks.MAX_LISTED_TASKS", 1)
+    healthy.world.run(2)
+    assert healthy.live_tasks() == LiveTasks()
+
+
+def test_a_large_cluster_gets_the_list_less_often(healthy, monkeypatch):
+    monkeypatch.setattr("manager.dispatcher.keepers.NODES_PER_ROUND", 1)
+    healthy.impair("n5")
+    seconds_until(healthy.world, lambda: healthy.live_tasks().addresses)
+    healthy.impair("n4")
+    assert 5 < seconds_until(healthy.world, lambda: "n4" in healthy.live_tasks().addresses) < 7
+
+
+def test_restored_managers_send_orders_but_list_nothing(swarm):
+    swarm.resign()
+    swarm.world.call(lambda tx: mark_unseen_nodes(tx, "n1"))
+    swarm.lead()
+    seconds_until(swarm.world, lambda: elsewhere(swarm) == 5)
+    assert signalled(swarm) == [("web", "TERM")]
+    assert swarm.live_tasks() == LiveTasks()

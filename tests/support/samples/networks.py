@@ -55,6 +55,7 @@ from swarm.model import (
     TaskState,
     TaskStatus,
 )
+from swarm.presence import LiveTasks
 from swarm.util.ip import IPAddress
 
 VTEP = ipaddress.ip_address("192.0.2.10")
@@ -102,6 +103,7 @@ class FakeSession:
     next_host: int = 2
     changes: Changes = field(default_factory=Changes)
     has_all_tasks: bool = False
+    live_tasks: LiveTasks = field(default_factory=LiveTasks)
     unconfirmed_services: frozenset[str] = frozenset()
 
     async def active(self, *, urgent: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""The datagrams between the leader and a keeper, and what the keeper does with them."""
+"""The messages between the leader and a keeper, and what the keeper does with them."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from manager.rpc.dispatcher import _keeper_untrusted
 from swarm import keeper_protocol
 from swarm.api import codec
 from swarm.errors import InvalidArgumentError, WireError
-from swarm.keeper_protocol import MAX_ORDER, MAX_TASKS, Answer, encode_order
+from swarm.keeper_protocol import MAX_ORDER, MAX_TASKS, Answer, encode_order, encode_query
 from swarm.model import KeeperContact, Node, NodeStatus
 
 KEY = bytes(range(32))
@@ -29,9 +29,11 @@ class Processes:
         self.events.append((task_id, now))
 
 
-def keeper(signalled=None):
+def keeper(signalled=None, *, is_visible=False):
     tasks = {
-        task_id: StoppableTask(container_id=container, directory="", stop_signal="INT", grace=30)
+        task_id: StoppableTask(
+            container_id=container, directory="", stop_signal="INT", grace=30, is_visible=is_visible
+        )
         for task_id, container in {"t1": "c1", "t2": "c2", "unstarted": ""}.items()
     }
     processes = Processes()
@@ -39,8 +41,8 @@ def keeper(signalled=None):
     return StopOrders(briefing, signalled or {}, processes), processes
 
 
-def ask(orders, task_ids, now=0):
-    order = encode_order(KEY, bytes(16), task_ids)
+def ask(orders, task_ids, now=0, encode=encode_order):
+    order = encode(KEY, bytes(16), task_ids)
     return keeper_protocol.answer_untrusted(KEY, order, orders.answer_untrusted(order, now))
 
 
@@ -77,6 +79,9 @@ def test_anything_but_an_order_with_the_key_gets_no_answer():
         encode_order(KEY, bytes(16), ["t1"] * (MAX_TASKS + 1)),
         keeper_protocol.encode_answer(KEY, ORDER, Answer(0, (True,))),
         ORDER + b"\0",
+        encode_query(KEY, bytes(16), ["t1"]).replace(
+            keeper_protocol.QUERY_PREFIX, keeper_protocol.PREFIX
+        ),
     ]
     for index, byte in enumerate(ORDER):
         datagrams += [ORDER[:index], ORDER[:index] + bytes([byte ^ 1]) + ORDER[index + 1 :]]
@@ -126,3 +131,27 @@ def test_a_repeated_order_does_not_search_for_an_ended_task_again():
     for now in range(3):
         assert ask(orders, ["t1"], now).running == (False,)
     assert len(searches) == 1
+
+
+def query(orders, now):
+    return ask(orders, ["t1", "t2", "unknown"], now, encode_query).running
+
+
+def test_a_query_reports_an_exit_but_not_the_gap_of_a_restart():
+    orders, processes = keeper()
+    assert query(orders, 0) == (True, True, True)
+    processes.running.clear()
+    assert query(orders, 1) == query(orders, 2) == (True, True, True)
+    processes.running.add("c2")
+    assert query(orders, 3) == (False, True, True)
+    assert not processes.events
+
+
+@pytest.mark.parametrize("is_visible", [False, True])
+def test_only_a_process_that_was_seen_and_not_signalled_has_exited(is_visible):
+    orders, processes = keeper({"t2": 0}, is_visible=is_visible)
+    searches = []
+    processes.is_running = searches.append
+    answers = [query(orders, now) for now in range(10)]
+    assert answers[-1] == (not is_visible, True, True)
+    assert len(searches) == 2

@@ -30,6 +30,10 @@ def test_session_message_of_a_docker_engine() -> None:
         dispatcher_pb2.SessionMessage(),
         dispatcher_pb2.SessionMessage(session_id="s" * 200),
         dispatcher_pb2.SessionMessage(session_id="s", root_ca=b"x" * (65 * 1024)),
+        dispatcher_pb2.SessionMessage(session_id="s", live_tasks=[""] * (wire.MAX_LISTED + 1)),
+        dispatcher_pb2.SessionMessage(
+            session_id="s", listed_addresses=[""] * (wire.MAX_LISTED + 1)
+        ),
         dispatcher_pb2.SessionMessage(
             session_id="s", managers=[types_pb2.WeightedPeer()] * (wire.MAX_MANAGERS + 1)
         ),

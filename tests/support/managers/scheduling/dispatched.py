@@ -30,7 +30,11 @@ class Keeper:
         self.stubborn = set()
         tasks = {
             task_id: StoppableTask(
-                container_id=task_id, directory="", stop_signal="TERM", grace=stop_grace_of(it.task)
+                container_id=task_id,
+                directory="",
+                stop_signal="TERM",
+                grace=stop_grace_of(it.task),
+                is_visible=True,
             )
             for task_id, it in world.agents.containers.items()
             if it.task.node_id == node_id
@@ -91,10 +95,17 @@ class DispatchedSwarm:
         self.world.loop.turn()
         self.world.run(0.1)
 
-    def connect(self, node_id):
+    def connect(self, node_id, problem=""):
         self.keepers.pop(node_id, None)
-        self._sessions[node_id] = self.world.loop.spawn(self._send_heartbeats(node_id))
+        self._sessions[node_id] = self.world.loop.spawn(self._send_heartbeats(node_id, problem))
         self.world.agents.reconnect(node_id)
+
+    def impair(self, node_id):
+        self._sessions[node_id].cancel()
+        self.connect(node_id, "its networks cannot start")
+
+    def live_tasks(self):
+        return self._dispatcher._keepers.live_tasks
 
     def lose(self, *node_ids):
         """Cut nodes off, and check that they are declared down as quickly as ever."""
