@@ -15,7 +15,7 @@ from swarm.model import Task, TaskState, TaskStatus, UpdateState
 from swarm.presence import meaning_of
 from swarm.specs import restart_policy_of
 
-EXITED: Final = "exited while its node had no daemon; the exit code is not known yet"
+EXITED: Final = "exited while its node had no daemon; the exit code is unknown"
 """The error of a task whose exit a keeper has reported."""
 
 FINISHED: Final = "finished with exit code 0 while its node had no daemon"
@@ -34,13 +34,23 @@ def after_report(task: Task, status: TaskStatus) -> TaskStatus | None:
     """
     current = replace(task.status, applied_by=status.applied_by, applied_at=status.applied_at)
     if current.state is TaskState.SHUTDOWN:
-        if current.err == EXITED and status.state is TaskState.COMPLETE:
-            return replace(current, err=FINISHED)
-        if current.err != EXITED and status.state is TaskState.FAILED:
-            return None  # a restarted agent has found the exit code that the stop signal caused
-        if current.err == FINISHED:
+        if current.err == EXITED:
+            return _with_outcome(current, status)
+        # After a stop, a restarted agent finds the exit code that the stop signal caused.
+        if status.state is TaskState.FAILED or current.err == FINISHED:
             return None
     return status if status.state >= current.state and status != current else None
+
+
+def _with_outcome(current: TaskStatus, reported: TaskStatus) -> TaskStatus | None:
+    """Return the status of an exited task that is shut down, if the report says how it ended."""
+    if reported.state is TaskState.COMPLETE:
+        return replace(current, err=FINISHED)
+    code = reported.container.exit_code if reported.container else 0
+    if reported.state is TaskState.SHUTDOWN and code:
+        err = f"task: non-zero exit ({code})"
+        return replace(reported, state=TaskState.FAILED, message="started", err=err)
+    return reported if reported.state is TaskState.FAILED else None
 
 
 def after_stop(task: Task) -> TaskStatus:

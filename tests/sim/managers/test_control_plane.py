@@ -74,7 +74,7 @@ def test_a_leader_whose_scheduler_hangs_is_replaced_by_its_watchdog():
     ("owner", "name", "bug", "rule"),
     [
         (keepers.Keepers, "_answers", lambda *_: False, rules.SERVES_TWICE),
-        (keepers, "_store_stop", lambda *_: None, rules.ENDLESS_WAIT),
+        (keepers, "after_stop", lambda *_: None, rules.ENDLESS_WAIT),
         (AbsentPeer, "hear", lambda peer, now: setattr(peer, "heard_at", now), rules.UNREACHABLE),
     ],
 )
