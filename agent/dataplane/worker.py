@@ -17,8 +17,7 @@ from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.stall_watch import StallWatch
 from agent.places import Place
 from swarm.errors import PreconditionError, SwarmError
-from swarm.linux.libnftables import owner
-from swarm.linux.nftables import Nftables
+from swarm.linux.nftables import Nftables, oldest_call, watching_calls
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -44,7 +43,7 @@ class Worker:
         self.failures = 0
         self._pending: deque[Future[Any]] = deque()
         self.watch = StallWatch(self._position, stall_changed)
-        self._library_watch = StallWatch(owner.oldest_call, stall_changed)
+        self._library_watch = StallWatch(oldest_call, stall_changed)
 
     @property
     def stalled_seconds(self) -> float:
@@ -61,7 +60,7 @@ class Worker:
             self.reconciler = Reconciler(settings, self.kernel)
             self._runner = self.reconciler.runner
             try:
-                with owner.watching_calls(partial(self._library_watch.start_from_thread, loop)):
+                with watching_calls(partial(self._library_watch.start_from_thread, loop)):
                     self._library_watch.start()  # for a call that is already running
                     yield
             finally:

@@ -21,9 +21,16 @@ from typing import Any, Final, Self
 from swarm.errors import HostError
 from swarm.linux import userns
 from swarm.linux.libnftables import messages, owner
-from swarm.linux.libnftables.owner import LibraryCrashError
+from swarm.linux.libnftables.owner import LibraryCrashError, oldest_call, watching_calls
 
-__all__ = ["LibraryCrashError", "Listing", "Nftables", "NftablesError"]
+__all__ = [
+    "LibraryCrashError",
+    "Listing",
+    "Nftables",
+    "NftablesError",
+    "oldest_call",
+    "watching_calls",
+]
 
 _MAX_SEND_BUFFER: Final = 1 << 29
 

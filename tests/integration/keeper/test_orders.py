@@ -135,7 +135,7 @@ def test_gossip_and_idle_connections_do_not_keep_the_leader_out(run_dir, task):
     with contextlib.ExitStack() as stack:
         oldest, *_, gossip, slow = (
             stack.enter_context(socket.create_connection(("127.0.0.1", GOSSIP_PORT), 60))
-            for _ in range(CONNECTION_LIMITS.address + 1)
+            for _ in range(CONNECTION_LIMITS.total + 1)
         )
         assert oldest.recv(1) == b""
         gossip.sendall(b"\x0a")
