@@ -92,13 +92,14 @@ class Swarm:
 
 
 @contextmanager
-def two_swarms(purpose: str, *, workers: int) -> Iterator[tuple[Swarm, Swarm]]:
-    """Provide our swarm and Docker's, each with one manager."""
+def two_swarms(purpose: str, *, workers: int, managers: int = 1) -> Iterator[tuple[Swarm, Swarm]]:
+    """Provide our swarm and Docker's. The managers are the first hosts of each."""
     if lacking := missing_programs():
         raise SkippedError(f"no Docker engine: {', '.join(lacking)} missing")
     progress("setting up both swarms")
-    our_hosts = ("m1", *(f"w{number + 1}" for number in range(workers)))
-    their_hosts = tuple(f"d{number + 1}" for number in range(1 + workers))
+    our_hosts = [f"m{number + 1}" for number in range(managers)]
+    our_hosts += [f"w{number + 1}" for number in range(workers)]
+    their_hosts = tuple(f"d{number + 1}" for number in range(managers + workers))
     with docker_lab(purpose, *our_hosts) as hosts, ExitStack() as stack:
         lab = hosts.lab
         for host in their_hosts:
@@ -108,8 +109,9 @@ def two_swarms(purpose: str, *, workers: int) -> Iterator[tuple[Swarm, Swarm]]:
         lab.form(our_hosts)
         first, *others = engines.values()
         first.docker("swarm", "init", "--advertise-addr", first.address)
-        token = first.docker("swarm", "join-token", "-q", "worker").strip()
-        for engine in others:
+        for number, engine in enumerate(others, 1):
+            role = "manager" if number < managers else "worker"
+            token = first.docker("swarm", "join-token", "-q", role).strip()
             engine.docker("swarm", "join", "--token", token, first.address)
         ours = Swarm(
             lab, Client(lab.state.run_dir("m1") / DOCKER_SOCKET), [*hosts.engines.values()]
