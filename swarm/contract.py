@@ -36,6 +36,12 @@ SOCKET_GROUP: Final = "swarm"
 MANAGER_SOCKET: Final = "manager/control.sock"
 """Path of the manager's socket for the local agent, relative to the run directory."""
 
+MANAGER_READ_SOCKET: Final = "manager/reads.sock"
+"""Path of the manager's socket for direct reads, relative to the run directory."""
+
+DAEMON_READ_SOCKET: Final = "info.sock"
+"""File name of the daemon's socket for direct reads, in the run directory."""
+
 MANAGER_CONFIG: Final = "manager.json"
 """The manager's configuration, written by the agent into the state directory."""
 

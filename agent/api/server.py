@@ -16,9 +16,10 @@ from agent.api.errors import ErrorInterceptor
 from agent.api.proxy import ManagerProxy
 from agent.api.service import LocalService
 from swarm.api.overswarm.v1 import local_pb2_grpc
-from swarm.contract import SOCKET_GROUP
+from swarm.contract import DAEMON_READ_SOCKET, SOCKET_GROUP
 from swarm.errors import HostError
 from swarm.net import grpc_options
+from swarm.net.direct_reads import serve_reads
 from swarm.net.sockets import check_unix_path
 
 STOP_GRACE: Final = 0.5
@@ -27,7 +28,7 @@ log = structlog.get_logger(component="api")
 
 
 class ApiServer:
-    """Serves the local API and forwards manager RPCs.
+    """Serves the local API, forwards manager RPCs, and answers the API process's direct reads.
 
     Args:
         path: socket path; its mode is 0660.
@@ -62,8 +63,7 @@ class ApiServer:
         self.ready.set()
         log.info("api.serving", socket=str(self.path))
         try:
-            # A server whose wait_for_termination() is cancelled cannot be stopped any more.
-            await asyncio.get_running_loop().create_future()
+            await serve_reads(self.path.with_name(DAEMON_READ_SOCKET), self._service.read_directly)
         finally:
             await server.stop(STOP_GRACE)
             await self._proxy.close()

@@ -26,7 +26,7 @@ from agent.runtime.spec import State
 from swarm.api import codec
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import diagnostics_pb2, local_pb2
-from swarm.errors import PreconditionError
+from swarm.errors import PreconditionError, UnimplementedError
 from swarm.release import version
 from swarm.reports.facts import Question
 from swarm.reports.problems import problem_in
@@ -47,8 +47,17 @@ class LocalService:
     # -- this node ---------------------------------------------------------------------------
 
     async def Info(self, _: local_pb2.InfoRequest, __: Context) -> local_pb2.InfoResponse:
+        log_kind = await self._member.log_kind()
+        return self._describe(log_kind)
+
+    async def read_directly(self, method: str, _: bytes) -> bytes:
+        """Answer ``Info`` for the API process, without the field ``log``, which needs the disk."""
+        if method != "Info":
+            raise UnimplementedError(f"{method} needs gRPC")
+        return self._describe(log_kind="").SerializeToString()
+
+    def _describe(self, log_kind: str) -> local_pb2.InfoResponse:
         member = self._member
-        log_kind = await member.log_kind()
         containers = self._runtime.list()
         response = local_pb2.InfoResponse(
             version=version(),

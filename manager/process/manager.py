@@ -50,6 +50,7 @@ from manager.process.watchdog import Watchdog
 from manager.raft import StateLostError
 from manager.replication import Log, LogStatus
 from manager.rpc.access import authorize_by_certificate, authorize_locally
+from manager.rpc.direct_reads import DirectReads
 from manager.rpc.forwarding import Forwarder
 from manager.rpc.images import Images, ImageTransfer
 from manager.rpc.leader import LeaderTracker
@@ -397,12 +398,14 @@ class Manager:
     async def _start_servers(
         self, group: asyncio.TaskGroup, opened: OpenedLog, identity: Identity, api: _Api
     ) -> None:
-        """Start Raft's receiver and a gRPC server for each kind of client."""
+        """Start Raft's receiver, the direct reads, and a gRPC server for each kind of client."""
         sockets = self._sockets
         local = PeerIdentity(address=self.config.advertise_addr, identity=identity)
         remotely = authorize_by_certificate(self.store, identity.cluster_id, sockets.identify)
         if opened.receiver is not None:
             group.create_task(opened.receiver.run(sockets.path(Server.RAFT), remotely))
+        reads = DirectReads(api.services, self.store, self._leader, api.forwarder, local)
+        group.create_task(sockets.serve_reads(reads.answer))
         for socket, authorize, limits in (
             (sockets.control, authorize_locally(local), MANAGERS),
             (sockets.path(Server.MANAGERS), remotely, MANAGERS),

@@ -9,6 +9,7 @@ Start reading in ``server``.
   ``logs`` (with ``log_position``), ``membership``, ``networks``, ``node_move``, ``policies``,
   ``ports``, ``nat_probe``, ``scheduler``, ``secrets``, ``service_names``, ``slots`` and
   ``watch``;
+- ``direct_reads`` answers the list requests of the local API process without gRPC;
 - ``scheduler_requests`` commits the requests of ``scheduler`` at most once;
 - ``one_off`` creates and removes the jobs that ``exec`` needs for ``swarm service run``;
 - ``passwords`` hides registry passwords from schedulers, ``quota`` rate-limits workers, and

@@ -275,7 +275,8 @@ class Control(FileCalls):
 
         candidates = select(view.tasks, filters, _indexed_tasks(view, filters))
         states = {task.id: desired_state(task) for task in candidates}  # before the view changes
-        parts = []
+        ids_exist = filters.as_docker and _ids_exist(view, filters)
+        parts = [pb.ListTasksResponse(ids_exist=ids_exist).SerializeToString()]
         for start in range(0, len(candidates), ENCODED_AT_ONCE):
             tasks = filter(matches, candidates[start : start + ENCODED_AT_ONCE])
             part = pb.ListTasksResponse(tasks=await self._encoder.encode(tasks))
@@ -301,14 +302,19 @@ class Control(FileCalls):
     async def ListNodes(self, request: pb.ListNodesRequest, caller: Caller) -> pb.ListNodesResponse:
         filters = request.filters
         nodes = (
-            self._with_manager_status(node)
+            node
             for node in select((await self._client.read()).nodes, filters)
             if has_labels(engine_of(node.description).labels, filters.labels)
             and has_labels(node.spec.annotations.labels, filters.node_labels)
             and one_of(int(node.spec.membership), filters.memberships)
             and one_of(int(node.role), filters.roles)
         )
-        return pb.ListNodesResponse(nodes=await self._encoder.encode(nodes))
+        response = pb.ListNodesResponse(nodes=await self._encoder.encode(nodes))
+        managers = self._managers()
+        for message in response.nodes:  # Their status is not in the store, so it is not cached.
+            if message.id in managers:
+                message.manager_status.CopyFrom(codec.encode(managers[message.id]))
+        return response
 
     async def UpdateNode(
         self, request: pb.UpdateNodeRequest, caller: Caller
@@ -448,6 +454,12 @@ def _has_left_stack(view: View, task: Task) -> bool:
     if task.service_id in view.services:
         return False
     return task.status.state > TaskState.RUNNING or is_on_down_node(view, task)
+
+
+def _ids_exist(view: View, filters: pb.ListTasksRequest.Filters) -> bool:
+    """Return whether all services and nodes that ``filters`` names exist."""
+    has_services = all(service_id in view.services for service_id in filters.service_ids)
+    return has_services and all(node_id in view.nodes for node_id in filters.node_ids)
 
 
 def _indexed_tasks(view: View, filters: pb.ListTasksRequest.Filters) -> list[Task] | None:

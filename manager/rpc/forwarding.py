@@ -23,7 +23,7 @@ from manager.replication import DroppedError, NotLeaderError, QuorumLostError
 from manager.rpc.access import Caller, forwarding_metadata
 from manager.rpc.leader import Leader, LeaderTracker
 from swarm.contract import FROM_MANAGER_KEY, OPTIONAL_KEY, REQUEST_ID_KEY
-from swarm.errors import SwarmError
+from swarm.errors import SwarmError, error_of
 from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
@@ -32,6 +32,9 @@ from swarm.timing import LEADER_WAIT, STREAM_LEADER_WAIT
 
 RETRY_SECONDS: Final = 0.1
 """Delay before a failed call is retried if the leader has not changed, in seconds."""
+
+CALL_SECONDS: Final = 30.0
+"""Timeout of a forwarded call that has no gRPC client to set one, in seconds."""
 
 LEADER_CHANGED: Final = (NotLeaderError, QuorumLostError, DroppedError)
 """The errors raised when a leader change interrupts a write."""
@@ -126,14 +129,28 @@ class Forwarder:
             if self._leader.current == leader:
                 await self._leader.wait_for_change(RETRY_SECONDS)
 
-    async def _forward(
+    async def call_once(
+        self, leader: Leader, method: MethodDescriptor, request: bytes, caller: Caller
+    ) -> bytes:
+        """Forward a unary call without retries. Any failure raises a SwarmError."""
+        call = self._start(leader, method, request, caller, CALL_SECONDS)
+        try:
+            response: bytes = await self._during_term(leader, call, call)
+        except grpc.aio.AioRpcError as error:
+            raise error_of(error.code().name, explain(error, "the leader")) from error
+        finally:
+            call.cancel()
+        return response
+
+    def _start(
         self,
         leader: Leader,
         method: MethodDescriptor,
         request: Any,
         caller: Caller,
-        context: Context,
-    ) -> bytes | None:
+        seconds: float | None,
+    ) -> Any:
+        """Start a call to the leader on the caller's behalf."""
         channel = self._channel(leader.addr)
         make: Any = {
             (False, False): channel.unary_unary,
@@ -147,7 +164,17 @@ class Forwarder:
             if key.startswith(OWN_METADATA):
                 metadata.append((key, value))
         path = f"/{method.containing_service.full_name}/{method.name}"
-        call = make(path)(request, metadata=tuple(metadata), timeout=context.time_remaining())
+        return make(path)(request, metadata=tuple(metadata), timeout=seconds)
+
+    async def _forward(
+        self,
+        leader: Leader,
+        method: MethodDescriptor,
+        request: Any,
+        caller: Caller,
+        context: Context,
+    ) -> bytes | None:
+        call = self._start(leader, method, request, caller, context.time_remaining())
         copy = _StreamCopy()
         try:
             work = copy.run(call, context) if method.server_streaming else call

@@ -153,7 +153,7 @@ class RpcServer:
                 caller = replace(caller, call=method.name)
 
                 async def answer() -> Any:
-                    parse = _parse_stream_untrusted if method.client_streaming else _parse_untrusted
+                    parse = _parse_stream_untrusted if method.client_streaming else parse_untrusted
                     response = handler(parse(method, metered), caller)
                     if not method.server_streaming:
                         return await response
@@ -165,7 +165,7 @@ class RpcServer:
                 async with self._within_quota(caller, method, request) as metered:
                     if access.leader and self.forwarder is not None:
                         if check is not None and not caller.forwarded:
-                            check(method.name, lambda: _parse_untrusted(method, request))
+                            check(method.name, lambda: parse_untrusted(method, request))
                         return await self.forwarder.call_leader(
                             method, metered, caller, context, answer
                         )
@@ -180,7 +180,7 @@ class RpcServer:
             (True, True): grpc.stream_stream_rpc_method_handler,
         }[method.client_streaming, method.server_streaming]
         # Requests are parsed only where they are answered, so that they can be forwarded unchanged.
-        method_handler: grpc.RpcMethodHandler[Any, Any] = make(call, response_serializer=_serialize)
+        method_handler: grpc.RpcMethodHandler[Any, Any] = make(call, response_serializer=serialize)
         return method_handler
 
     @asynccontextmanager
@@ -263,7 +263,8 @@ def _unsupported(_request: Message, _caller: Caller) -> Any:
     raise UnimplementedError("this manager does not support the service")
 
 
-def _parse_untrusted(method: MethodDescriptor, request: bytes) -> Message:
+def parse_untrusted(method: MethodDescriptor, request: bytes) -> Message:
+    """Parse an RPC's request, or raise InvalidArgumentError."""
     kind: type[Message] = message_factory.GetMessageClass(method.input_type)
     try:
         return kind.FromString(request)
@@ -275,8 +276,9 @@ async def _parse_stream_untrusted(
     method: MethodDescriptor, requests: AsyncIterator[bytes]
 ) -> AsyncIterator[Message]:
     async for request in requests:
-        yield _parse_untrusted(method, request)
+        yield parse_untrusted(method, request)
 
 
-def _serialize(message: Message | bytes) -> bytes:
+def serialize(message: Message | bytes) -> bytes:
+    """Serialize a handler's response, unless the handler has done so."""
     return message if isinstance(message, bytes) else message.SerializeToString()

@@ -8,6 +8,7 @@ Start reading at ``listener``, the server side, or ``dialer``, the client side.
 - ``grpc_errors`` translates gRPC's transport errors into readable messages.
 - ``grpc_options`` defines the options of all gRPC channels and servers.
 - ``grpc_streams`` forwards a stream without leaking its messages.
+- ``direct_reads`` carries frequent reads between local processes without gRPC.
 - ``limiter`` and ``pacer`` keep a flood of connections from starving other clients.
 
 A manager serves gRPC like this::

@@ -116,8 +116,10 @@ def _listen_tcp(host: str, port: int) -> socket.socket:
     return listener
 
 
-def listen_unix(path: Path) -> socket.socket:
-    """Listen on a unix socket in a private directory, replacing any stale socket file.
+def listen_unix(path: Path, *, mode: int | None = None) -> socket.socket:
+    """Listen on a unix socket, replacing any stale socket file.
+
+    Outside a private directory, pass a ``mode``. It applies before anyone can connect.
 
     Raises:
         HostError: it cannot be bound.
@@ -127,6 +129,8 @@ def listen_unix(path: Path) -> socket.socket:
     try:
         path.unlink(missing_ok=True)
         listener.bind(os.fspath(path))
+        if mode is not None:
+            path.chmod(mode)
         listener.listen(BACKLOG)
     except OSError as error:
         listener.close()

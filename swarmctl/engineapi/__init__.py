@@ -21,5 +21,5 @@ handles requests about the swarm and proxies all others to the host's engine. St
 - ``network_filters`` and ``expressions`` evaluate filters.
 - ``objects`` builds the JSON of clusters and networks. Other JSON comes from
   :mod:`swarm.docker.convert`.
-- ``daemon`` calls our daemon and, through it, the managers. ``host`` calls the host's engine.
+- ``daemon`` calls our daemon and the managers. ``host`` calls the host's engine.
 """

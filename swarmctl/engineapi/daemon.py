@@ -1,7 +1,13 @@
-"""Calls the daemon's local API and, through it, the managers."""
+"""Calls the daemon's local API and the managers.
+
+Lists and the node's description are read directly from their processes
+(:mod:`swarm.net.direct_reads`). All other calls, and reads that fail there, go to the daemon over
+gRPC. No answer is reused for a later request.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import copy
 from collections.abc import AsyncGenerator, Collection, Sequence
 from pathlib import Path
@@ -21,9 +27,10 @@ from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.networks_pb2_grpc import NetworksStub
 from swarm.api.overswarm.v1.rollouts_pb2_grpc import RolloutsStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
-from swarm.contract import OPTIONAL_KEY
+from swarm.contract import DAEMON_READ_SOCKET, MANAGER_READ_SOCKET, OPTIONAL_KEY
 from swarm.identity.ids import ID_LENGTH
 from swarm.net import grpc_options
+from swarm.net.direct_reads import ReadClient
 from swarm.net.grpc_errors import explain
 from swarm.util.lookup import lookup
 from swarmctl.engineapi.errors import (
@@ -41,7 +48,7 @@ MAX_VALUES: Final = 1000
 
 
 class Daemon:
-    """A gRPC client for the daemon's socket at ``path``. Failed calls raise RefusedError."""
+    """A client for the daemon whose socket is ``path``. Failed calls raise RefusedError."""
 
     def __init__(self, path: Path) -> None:
         self._channel = grpc.aio.insecure_channel(f"unix:{path}", options=grpc_options.client())
@@ -53,6 +60,8 @@ class Daemon:
         self._rollouts: Any = RolloutsStub(self._channel)
         self._events: Any = EventsStub(self._channel)
         self._logs: Any = LogsStub(self._channel)
+        self._daemon_reads = ReadClient(path.parent / DAEMON_READ_SOCKET)
+        self._manager_reads = ReadClient(path.parent / MANAGER_READ_SOCKET)
         self._metadata: tuple[tuple[str, str], ...] = ()
 
     def optional(self) -> Daemon:
@@ -65,10 +74,20 @@ class Daemon:
         return client
 
     async def close(self) -> None:
+        self._daemon_reads.close()
+        self._manager_reads.close()
         await self._channel.close()
 
-    async def info(self) -> local_pb2.InfoResponse:
-        info: local_pb2.InfoResponse = await self.local("Info", local_pb2.InfoRequest())
+    async def info(self, *, limit: float = CALL_TIMEOUT) -> local_pb2.InfoResponse:
+        """Describe this node. The field ``log`` may be missing."""
+        try:
+            async with asyncio.timeout(limit):
+                data = await self._daemon_reads.call("Info", b"")
+                if data is not None:
+                    return local_pb2.InfoResponse.FromString(data)
+                info: local_pb2.InfoResponse = await self.local("Info", local_pb2.InfoRequest())
+        except TimeoutError:
+            raise refusal("DEADLINE_EXCEEDED", "the daemon did not answer in time") from None
         return info
 
     async def local(self, method: str, request: Any, *, limit: float = CALL_TIMEOUT) -> Any:
@@ -79,7 +98,7 @@ class Daemon:
             raise refusal(error.code().name, explain(error, "the daemon")) from error
 
     async def manager(self, method: str, request: Any) -> Any:
-        """Call a unary method of a manager, such as ``ListNodes``."""
+        """Call a unary method of a manager, such as ``UpdateNode``."""
         stubs = (self._control, self._ca, self._certificates, self._networks, self._rollouts)
         stub = next(candidate for candidate in stubs if hasattr(candidate, method))
         try:
@@ -89,6 +108,21 @@ class Daemon:
         except grpc.aio.AioRpcError as error:
             text = explain(error, "the daemon")
             raise manager_refusal(error.code().name, text, await self.info()) from error
+
+    async def read(self, method: str, request: Any) -> Any:
+        """Call a method of the Control service that lists objects, such as ``ListNodes``."""
+        reads = self._manager_reads
+        # A manager process also runs while its node is joining, or has damaged files.
+        if reads.is_connected or (await self.info()).manager:
+            try:
+                async with asyncio.timeout(CALL_TIMEOUT):
+                    data = await reads.call(method, request.SerializeToString())
+            except TimeoutError:
+                text = "the manager of this node did not answer in time"
+                raise manager_refusal("DEADLINE_EXCEEDED", text, await self.info()) from None
+            if data is not None:
+                return getattr(pb, f"{method}Response").FromString(data)
+        return await self.manager(method, request)
 
     def events(self, request: Any, *, limit: float | None) -> AsyncGenerator[Any]:
         """Follow the events of this node's manager for at most ``limit`` seconds."""
@@ -111,14 +145,14 @@ class Daemon:
     # The cluster's objects
 
     async def cluster(self) -> objects_pb2.Cluster:
-        answer = await self.manager("ListClusters", pb.ListClustersRequest())
+        answer = await self.read("ListClusters", pb.ListClustersRequest())
         cluster: objects_pb2.Cluster = answer.clusters[0]
         return cluster
 
     async def list(self, kind: str, **filters: Any) -> Sequence[Any]:
         """List the objects of one kind, such as ``node``, that match the filters."""
         request = getattr(pb, f"List{kind.title()}sRequest")(filters=filters)
-        answer = await self.manager(f"List{kind.title()}s", request)
+        answer = await self.read(f"List{kind.title()}s", request)
         objects: Sequence[Any] = getattr(answer, f"{kind}s")
         return objects
 

@@ -7,7 +7,6 @@ import contextlib
 import time
 from typing import Final
 
-from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import USER_AGENT
 from swarm.docker.client import EngineError
 from swarmctl.engineapi.daemon import Daemon
@@ -49,7 +48,7 @@ class EngineSwarm:
         if time.monotonic() < self._member_until:
             return True
         try:
-            info = await self._daemon.local("Info", local_pb2.InfoRequest(), limit=DAEMON_TIMEOUT)
+            info = await self._daemon.info(limit=DAEMON_TIMEOUT)
         except RefusedError:
             return False
         if info.node_id:

@@ -8,7 +8,7 @@ from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.docker.convert import to_json, to_text
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call, labels_of, read_spec
-from swarmctl.engineapi.responses import Response, answer, answer_list
+from swarmctl.engineapi.responses import Response, answer, answer_list, answer_text
 from swarmctl.engineapi.sticky import drain_warnings
 
 
@@ -28,6 +28,8 @@ async def list_(call: Call) -> Response:
 
 async def inspect(call: Call) -> Response:
     node = await call.daemon.find("node", call.name)
+    if not call.flag("networks") and not call.flag("warnings"):
+        return answer_text(to_text(node))
     result = to_json(node)
     if call.flag("networks"):  # our extension, for 'swarm node inspect --pretty'
         result["NetworkAddresses"] = {

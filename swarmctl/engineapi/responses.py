@@ -47,5 +47,9 @@ def answer(value: object = None, status: int = 200) -> Response:
 
 def answer_list(texts: Iterable[str]) -> Response:
     """Return a JSON array response built from already serialised objects."""
-    body = f"[{','.join(texts)}]\n".encode()
-    return Response(body=body, headers={"Content-Type": JSON_TYPE})
+    return answer_text(f"[{','.join(texts)}]")
+
+
+def answer_text(text: str) -> Response:
+    """Return a response with already serialised JSON."""
+    return Response(body=f"{text}\n".encode(), headers={"Content-Type": JSON_TYPE})

@@ -13,6 +13,7 @@ from swarm.api.overswarm.v1 import rollouts_pb2
 from swarm.contract import PAUSED_LABEL, PROCESS_KIND
 from swarm.docker.convert import Json, to_json, to_text
 from swarm.docker.jobs import job_size
+from swarm.identity.ids import ID_LENGTH
 from swarm.settings.label_values import is_on
 from swarmctl.engineapi.access_warnings import access_warnings
 from swarmctl.engineapi.compat_images import constrain_for_older_managers
@@ -60,7 +61,7 @@ async def _statuses(call: Call, ids: Sequence[str]) -> dict[str, Any]:
     statuses = {}
     for start in range(0, len(ids), MAX_VALUES):
         request = control_pb2.ListServiceStatusesRequest(services=ids[start : start + MAX_VALUES])
-        counted = await call.daemon.manager("ListServiceStatuses", request)
+        counted = await call.daemon.read("ListServiceStatuses", request)
         statuses.update({status.service_id: status for status in counted.statuses})
     return statuses
 
@@ -163,18 +164,16 @@ async def list_tasks(call: Call) -> Response:
         ("name", "id", "label", "service", "node", "desired-state", "_up-to-date", "runtime")
     )
     states = _states(filters.get("desired-state", ()))
-    tasks = await call.daemon.list(
-        "task",
+    wanted = control_pb2.ListTasksRequest.Filters(
         name_prefixes=filters.get("name", ()),
         id_prefixes=filters.get("id", ()),
         labels=labels_of(filters.get("label", ())),
-        service_ids=await _ids(call, "service", filters),
-        node_ids=await _ids(call, "node", filters),
         desired_states=[_RUNNING if state == _COMPLETE else state for state in states],
         up_to_date="_up-to-date" in filters,
         runtimes=filters.get("runtime", _RUNTIMES),
         as_docker=True,
     )
+    tasks = await _tasks_of(call, filters.get("service", []), filters.get("node", []), wanted)
     await add_stack_problems(call, filters.get("label", ()), tasks)
     shown = map(_with_completion, tasks)
     return answer_list(
@@ -213,11 +212,32 @@ def _with_completion(task: objects_pb2.Task) -> objects_pb2.Task:
     return task
 
 
-async def _ids(call: Call, kind: str, filters: dict[str, list[str]]) -> list[str]:
-    return [(await call.daemon.find(kind, text)).id for text in filters.get(kind, ())]
+async def _tasks_of(
+    call: Call, services: list[str], nodes: list[str], filters: control_pb2.ListTasksRequest.Filters
+) -> Sequence[objects_pb2.Task]:
+    """List the tasks that match ``filters``, of services and nodes given by ID, name or prefix."""
+
+    async def read(service_ids: list[str], node_ids: list[str]) -> control_pb2.ListTasksResponse:
+        request = control_pb2.ListTasksRequest(filters=filters)
+        request.filters.service_ids.extend(service_ids)
+        request.filters.node_ids.extend(node_ids)
+        response: control_pb2.ListTasksResponse = await call.daemon.read("ListTasks", request)
+        return response
+
+    lengths = set(map(len, services + nodes))
+    if lengths == {ID_LENGTH}:  # Most clients send IDs, which need no lookup.
+        response = await read(services, nodes)
+        if response.ids_exist:
+            return response.tasks
+    response = await read(await _ids(call, "service", services), await _ids(call, "node", nodes))
+    return response.tasks
 
 
-def _states(texts: Sequence[str]) -> list[int]:
+async def _ids(call: Call, kind: str, texts: list[str]) -> list[str]:
+    return [(await call.daemon.find(kind, text)).id for text in texts]
+
+
+def _states(texts: Sequence[str]) -> list[types_pb2.TaskState.ValueType]:
     states = types_pb2.TaskState
     try:
         return [states.Value(f"TASK_STATE_{text.upper()}") for text in texts if text]

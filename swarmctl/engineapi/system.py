@@ -27,7 +27,7 @@ _PAGE: Final = "SC_PAGE_SIZE"
 
 async def ping(call: Call) -> Response:
     try:
-        info = await call.daemon.local("Info", local_pb2.InfoRequest(), limit=PING_TIMEOUT)
+        info = await call.daemon.info(limit=PING_TIMEOUT)
     except RefusedError:
         state = "error"
     else:

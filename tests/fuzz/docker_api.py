@@ -69,9 +69,10 @@ class _Daemon(Daemon):
         self._node_id = rpc.MANAGER if in_swarm else ""
         self._manager = manager
 
+    async def info(self, *, limit: float = 0) -> local_pb2.InfoResponse:
+        return local_pb2.InfoResponse(node_id=self._node_id, manager=bool(self._node_id))
+
     async def local(self, method: str, request: Any, *, limit: float = 0) -> Any:
-        if method == "Info":
-            return local_pb2.InfoResponse(node_id=self._node_id, manager=bool(self._node_id))
         raise RefusedError(503, "not here")
 
     async def manager(self, method: str, request: Any) -> Any:
@@ -89,6 +90,8 @@ class _Daemon(Daemon):
             raise
         except SwarmError as error:
             raise manager_refusal(error.status, str(error), await self.info()) from error
+
+    read = manager
 
 
 def _recorded() -> list[tuple[str, str, Any]]:

@@ -57,6 +57,9 @@ def test_an_old_backup_is_restored_at_a_new_address(tmp_path: Path) -> None:
             old("node", command, "w2")
             eventually(lambda: cluster.swarm("w2", "info"), contains(f"IsManager: {is_manager}"))
             await_managers(lab, "m1", 2 if command == "promote" else 1)
+            listing = cluster.attempt("w2", "service", "ls")
+            assert ("only" in listing.stdout) == (command == "promote"), listing.stderr
+        assert "not a swarm manager" in listing.stderr
         lab.join("w3", lab.state.require("m1").address, tokens["worker"])
         eventually(lambda: running_on(cluster, "m1", "only"), ["w1"])
         replica = cluster.swarm("w1", "ps", "-q", "--filter", "name=only")

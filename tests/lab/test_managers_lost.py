@@ -185,6 +185,7 @@ def test_a_locked_manager_takes_part_only_after_its_key(managers: Cluster) -> No
         seconds=60,
         what=lambda: managers.swarm(host, "info"),
     )
+    assert "unlock" in managers.refused(host, "service", "ls")
     refusal = managers.refused(host, "node", "reconnect", lab.state.require(answering).address)
     assert "the addresses are saved, but this manager is locked: run 'swarm unlock'" in refusal
     wrong = lab.run(host, "swarm", "unlock", stdin="SWMKEY-1-" + "A" * 43 + "\n")

@@ -12,6 +12,7 @@ import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +38,7 @@ from swarm.api.docker.swarmkit import (
     types_pb2,
 )
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET, SCHEDULER_LABEL
+from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET, MANAGER_SOCKET, SCHEDULER_LABEL
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import ROOT_NAME, Credentials
 from swarm.identity.token import JoinToken, matches_root
@@ -306,6 +307,13 @@ class Swarm:
     def target(self) -> str:
         return f"127.0.0.1:{self.port}"
 
+    @cached_property
+    def daemon_socket(self) -> Path:
+        """A link that leads an API server to the manager, where there is no daemon."""
+        path = self.run_dir / DAEMON_SOCKET
+        path.symlink_to(MANAGER_SOCKET)
+        return path
+
     @property
     def view(self) -> Any:
         return self.manager.store.view
@@ -458,12 +466,12 @@ async def swarm(stopped_swarm: Swarm) -> Swarm:
 async def api(swarm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
     """A Docker API server that relies on the manager's socket alone, without a daemon."""
 
-    async def info(_: Daemon) -> local_pb2.InfoResponse:
+    async def info(_: Daemon, **__: float) -> local_pb2.InfoResponse:
         return local_pb2.InfoResponse(node_id="m1", manager=True)
 
     monkeypatch.setattr(Daemon, "info", info)
     socket = swarm.run_dir / MANAGER_SOCKET
-    server = ApiServer(listen_unix(socket.with_name(DOCKER_SOCKET)), socket, [])
+    server = ApiServer(listen_unix(socket.with_name(DOCKER_SOCKET)), swarm.daemon_socket, [])
     running = asyncio.create_task(server.run())
     yield
     running.cancel()

@@ -14,7 +14,7 @@ import pytest
 
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
-from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET
+from swarm.contract import DOCKER_SOCKET
 from swarm.identity.authority import new_key_and_csr
 from swarm.net.sockets import listen_tcp, listen_unix
 from swarm.net.tls import load_cert_chain
@@ -29,12 +29,12 @@ Ask = Callable[..., Any]
 async def port(swarm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
     """The API of a manager. There is no daemon, so nobody else can say that this is one."""
 
-    async def info(_: Daemon) -> local_pb2.InfoResponse:
+    async def info(_: Daemon, **__: float) -> local_pb2.InfoResponse:
         return local_pb2.InfoResponse(node_id="m1", manager=True, hostname="m1")
 
     monkeypatch.setattr(Daemon, "info", info)
     monkeypatch.setattr(remote, "CHECK_SECONDS", 0.1)
-    socket = swarm.run_dir / MANAGER_SOCKET
+    socket = swarm.daemon_socket
     (listener,) = listen_tcp("127.0.0.1", 0)
     port: int = listener.getsockname()[1]
     server = ApiServer(listen_unix(socket.with_name(DOCKER_SOCKET)), socket, [], remote=listener)

@@ -23,7 +23,7 @@ from manager.store import Change, ObjectTable, StoreAction
 from swarm import model
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2
 from swarm.api.overswarm.v1 import local_pb2, networks_pb2, networks_pb2_grpc
-from swarm.contract import AGENT_VERSION_LABEL, DOCKER_SOCKET, MANAGER_SOCKET, STICKY_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, DOCKER_SOCKET, STICKY_LABEL
 from swarm.errors import PreconditionError
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.ids import new_id
@@ -50,11 +50,11 @@ def log_settings() -> dict[str, str]:
 async def http(swarm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     """A Docker API client that relies on the manager's socket alone, without a daemon."""
 
-    async def info(_: Daemon) -> local_pb2.InfoResponse:
+    async def info(_: Daemon, **__: float) -> local_pb2.InfoResponse:
         return local_pb2.InfoResponse(node_id="m1", manager=True)
 
     monkeypatch.setattr(Daemon, "info", info)
-    socket = swarm.run_dir / MANAGER_SOCKET
+    socket = swarm.daemon_socket
     path = socket.with_name(DOCKER_SOCKET)
     running = asyncio.create_task(ApiServer(listen_unix(path), socket, []).run())
     async with aiohttp.ClientSession("http://a", connector=aiohttp.UnixConnector(str(path))) as it:

@@ -187,6 +187,7 @@ class _Sockets(Absent):
     """Calls arrive in memory, together with their client's identity."""
 
     control = directory = NOWHERE
+    serve_reads = Absent.run
 
     def create_server(self, _, options):
         return Server(options=options)
