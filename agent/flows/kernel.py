@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, Final
 
 from agent.flows.cursor import Count, Cursor, Element
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.linux.nftables import Nftables
 from swarm.reports.flows import ALLOWED, AUDITED, REFUSED
 
 MARKER: Final = "reader-"
@@ -63,15 +63,7 @@ def read_table(
         marker: identifies the instance of the table that ``cursors`` belong to.
         cursors: the previous readings, by verdict. They are not modified.
     """
-    try:
-        listing = nft.query(f"list counters table {table}")
-    except NftablesError as error:
-        if "No such file or directory" in str(error):
-            return "", {}
-        raise
-    totals = {
-        item["counter"]["name"]: item["counter"]["packets"] for item in listing if "counter" in item
-    }
+    totals = nft.counters(*table.split())
     if not totals:
         return "", {}
     current_marker = next((name for name in totals if name.startswith(MARKER)), None)

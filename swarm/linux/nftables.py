@@ -45,8 +45,14 @@ _DUMP: Final = 0x301  # NLM_F_REQUEST, NLM_F_DUMP
 _DUMP_INTERRUPTED: Final = 0x10
 _GETTABLE: Final = messages.NFTABLES | 1
 _GETCHAIN: Final = messages.NFTABLES | 4
+_GETOBJ: Final = messages.NFTABLES | 19
 _TABLE: Final = 1
 _CHAIN_NAME: Final = 3
+_OBJECT_NAME: Final = 2
+_OBJECT_TYPE: Final = 3
+_OBJECT_DATA: Final = 4
+_COUNTER: Final = (1).to_bytes(4)
+_COUNTER_PACKETS: Final = 2
 
 _DUMP_ATTEMPTS: Final = 100
 """Maximum number of attempts at a netlink dump that transactions keep interrupting."""
@@ -213,6 +219,20 @@ class Nftables:
                 fields = dict(messages.attributes(message, messages.ATTRIBUTES_OFFSET))
                 names.add(fields[_CHAIN_NAME].rstrip(b"\0").decode(errors="replace"))
         return names
+
+    def counters(self, family: str, table: str) -> dict[str, int]:
+        """Return the packet count of each named counter in a table, if the table exists.
+
+        ``list counters`` would make the library read the whole table.
+        """
+        key = _name(_TABLE, table) + messages.attribute(_OBJECT_TYPE, _COUNTER)
+        packets = {}
+        for message in self._ask(_GETOBJ, _DUMP, family, key):
+            fields = dict(messages.attributes(message, messages.ATTRIBUTES_OFFSET))
+            name = fields[_OBJECT_NAME].rstrip(b"\0").decode(errors="replace")
+            values = dict(messages.attributes(fields[_OBJECT_DATA]))
+            packets[name] = int.from_bytes(values[_COUNTER_PACKETS])
+        return packets
 
     def _ask(self, kind: int, flags: int, family: str = "", key: bytes = b"") -> list[bytes]:
         """Send a netlink request, and return the objects found. Raises NftablesError."""

@@ -33,6 +33,14 @@ def test_a_transaction_applies_to_the_namespace_only(netns: str) -> None:
         assert nft.chains("ip", "t") == set()
 
 
+def test_counters_are_those_of_one_table(netns: str) -> None:
+    with in_netns(netns), Nftables() as nft:
+        for packets, table in enumerate(("inet t", "inet other", "ip t"), 1 << 40):
+            nft.run(f"add table {table}\nadd counter {table} c {{ packets {packets} bytes 1 }}")
+        assert nft.counters("inet", "t") == {"c": 1 << 40}
+        assert nft.counters("inet", "missing") == {}
+
+
 def test_a_context_keeps_the_namespace_in_which_it_was_created(netns: str) -> None:
     with in_netns(netns):
         nft = Nftables()
