@@ -15,7 +15,7 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.exchange import Exchange, format_refusal
 from swarmctl.engineapi.head import parse_head_untrusted, read_head
 from swarmctl.engineapi.responses import answer
-from swarmctl.engineapi.streams import ClientStream, HangUpWatcher, race
+from swarmctl.engineapi.streams import ClientStream, HangUpWatcher, Interrupt
 
 HEAD_SECONDS: Final = 30.0
 """Timeout for the request line and headers, counted from their first byte."""
@@ -43,7 +43,7 @@ class Connections:
         self._hang_ups = HangUpWatcher()
         self._tasks: set[asyncio.Task[None]] = set()
         self._exchanges: set[Exchange] = set()
-        self._stopping = asyncio.Event()
+        self._stopping = Interrupt()
         self._idle_sockets: list[socket.socket] = []
         self._clock = asyncio.get_running_loop().time
         self._last_closed = self._clock()
@@ -96,7 +96,7 @@ class Connections:
         """Wait for the first byte of a request. Return False if the server stops first."""
         if client.has_buffered_data:
             return True
-        await race(client.wait_readable(), self._stopping.wait())
+        await self._stopping.run_until_set(client.wait_readable())
         return not self._stopping.is_set()
 
     async def _serve_request(self, client: ClientStream, authorise: Authorise | None) -> bool:

@@ -32,7 +32,6 @@ from swarmctl.engineapi.host import VERSION, HostEngine, split
 from swarmctl.engineapi.page import PREFIX, RemotePage
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.responses import Response, StreamResponse, answer
-from swarmctl.engineapi.streams import race
 from swarmctl.engineapi.versions import Version, text, translate_query
 
 Handler = Callable[[Call], Awaitable[Response | StreamResponse]]
@@ -140,7 +139,7 @@ class Dispatcher:
         head = exchange.head
         try:
             if head.method in {"GET", "HEAD"}:
-                await race(self._route(exchange), exchange.client.closed.wait())
+                await exchange.client.closed.run_until_set(self._route(exchange))
             else:
                 await self._route(exchange)  # A change is never left half done.
         except ConnectionError:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import select
 import socket
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Final
 
 READ_SIZE: Final = 64 << 10
@@ -75,6 +75,33 @@ class Stream:
             remove(descriptor)
 
 
+class Interrupt(asyncio.Event):
+    """An event that cancels work when it is set. Unlike :func:`race`, it needs no extra tasks."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._scopes: set[asyncio.Timeout] = set()
+
+    def set(self) -> None:
+        if not self.is_set():
+            super().set()
+            for scope in self._scopes:
+                scope.reschedule(0)
+
+    async def run_until_set(self, work: Awaitable[object]) -> None:
+        """Await ``work``. If the event is set first, cancel the work and return."""
+        scope = asyncio.timeout(0 if self.is_set() else None)
+        try:
+            async with scope:
+                self._scopes.add(scope)
+                await work
+        except TimeoutError:
+            if not scope.expired():
+                raise
+        finally:
+            self._scopes.discard(scope)
+
+
 class ClientStream(Stream):
     """A stream to a client, with events that a :class:`HangUpWatcher` sets.
 
@@ -86,7 +113,7 @@ class ClientStream(Stream):
     def __init__(self, sock: socket.socket) -> None:
         super().__init__(sock)
         self.half_closed = asyncio.Event()
-        self.closed = asyncio.Event()
+        self.closed = Interrupt()
 
 
 class HangUpWatcher:
