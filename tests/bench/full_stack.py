@@ -23,7 +23,7 @@ from support.application import images
 from bench.application import LOADS, WORKER
 from bench.ipvs import _esp_bytes, run_emulated, use_aes_instructions
 from bench.shop import two_shops
-from bench.shop_load import cost, requests
+from bench.shop_load import cost, measure_load, requests
 from bench.table import Row
 
 ROUNDS = 20
@@ -39,7 +39,10 @@ def run() -> Sequence[Row]:
 def measure() -> list[Row]:
     loads = {**LOADS, "a request": partial(requests, entry=WORKER)}
     with two_shops(full=True) as shops:
-        rows = [cost(f"emulated, {what}", shops, load, ROUNDS) for what, load in loads.items()]
+        rows = [
+            cost(f"emulated, {what}, CPU time", [measure_load(what, shops, load, ROUNDS)])
+            for what, load in loads.items()
+        ]
         for name, shop in shops.items():
             if _esp_bytes(shop.site.lab, shop.manager.host) < 100_000:
                 raise RuntimeError(f"{name} has not encrypted the traffic")

@@ -43,7 +43,7 @@ from agent.dns.names import NameRecord, NameTable
 from agent.dns.service import DnsService
 from bench.footprint import cpu_seconds_of
 from bench.idle import node_processes
-from bench.rounds import alternate, compare
+from bench.rounds import alternate, compare, compare_times
 from bench.swarms import NETWORK, PEER, SLEEP, Swarm, two_swarms
 from bench.table import Row, SkippedError, progress
 from swarm.linux.capabilities import missing_privileges
@@ -196,22 +196,16 @@ def _compare() -> list[Row]:
             askers = [_start_askers(swarm, host.address, Path(folder)) for swarm in swarms]
             containers, tasks = zip(*askers, strict=True)
             rows = list(_lookups(containers, tasks))
-        times = []
-        for quiet, loud in askers:
-            with _process(_flood, loud.netns, _question("web")):
-                times.append(_ask(quiet.netns, SERVER, _question("web"), seconds=0)[1])
-    flooded = Row(
-        what="time of an answer while another container floods",
-        value=times[0][0] * 1000,
-        best=times[0][1] * 1000,
-        worst=times[0][2] * 1000,
-        count=SINGLE,
-        unit="ms",
-        floor=times[1][0] * 1000,
-        floor_name=PEER,
-        goal=f"<= {GOAL_MS:g}",
-    )
-    return [*rows, flooded]
+        times = alternate({pair: partial(_time_under_flood, *pair) for pair in askers}, ROUNDS)
+    what = "time of an answer while another container floods"
+    return [*rows, compare_times(what, *times.values(), peer=PEER, target=1)]
+
+
+def _time_under_flood(quiet: Asker, loud: Asker) -> float:
+    """Return the median time of an answer. It depends on the cores that the new processes get."""
+    with _process(_flood, loud.netns, _question("web")):
+        _, (median, _, _) = _ask(quiet.netns, SERVER, _question("web"), seconds=0)
+    return median
 
 
 def _start_askers(swarm: Swarm, upstream: str, folder: Path) -> tuple[Asker, Asker]:

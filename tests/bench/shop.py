@@ -65,6 +65,7 @@ def two_shops(*, full: bool) -> Iterator[Mapping[str, Shop]]:
             site.stack.install()
             _await_clients(site.stack)
             client.await_service(site.proxy(hosts[0]))
+            _reset_orders(engines[hosts[0]])
             shops[name] = Shop(site, *(engines[host] for host in hosts))
         yield shops
 
@@ -109,6 +110,13 @@ def _edit(stack: Stack, old: str, new: str) -> None:
     if old not in text:
         raise RuntimeError(f"stack.yml no longer has {old!r}")
     file.write_text(text.replace(old, new))
+
+
+def _reset_orders(engine: DockerEngine) -> None:
+    """Give every installation the same page. Waiting for it has stored a varying number of rows."""
+    database = engine.docker("ps", "--quiet", "--filter=name=shop_db").strip()
+    statements = "TRUNCATE orders; INSERT INTO orders SELECT generate_series(1, 10)"
+    engine.docker("exec", database, "psql", "-Ushop", "-c", statements)
 
 
 def _await_clients(stack: Stack) -> None:

@@ -2,8 +2,11 @@
 
 All processes of a swarm's hosts count, with their containers, and so do the client and
 ``ksoftirqd``. They share one core, because on several the result also depends on where the
-scheduler puts them. Rounds are a fraction of a second long, so the median leaves out periodic
-work; :mod:`bench.idle` measures that.
+scheduler puts them.
+
+The daemons are a host's processes outside containers, including the engine. Rounds are a fraction
+of a second long, so their median includes the daemons' frequent work, but not the rare, such as the
+proxy's polls. The daemons' share of a core includes both.
 """
 
 from __future__ import annotations
@@ -12,11 +15,12 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from http.client import HTTPResponse
 from pathlib import Path
+from typing import NamedTuple
 
 from support.namespaces import conversations
 from support.waiting import eventually
@@ -44,32 +48,65 @@ Batch = Callable[[], int]
 Load = Callable[[Shop], AbstractContextManager[Batch]]
 
 
-def cost(what: str, shops: Mapping[str, Shop], load: Load, rounds: int) -> Row:
-    """Compare the CPU time for each unit of a load."""
+class Round(NamedTuple):
+    """Microseconds of CPU time for each unit of a load, with and without the daemons' time."""
+
+    total: float
+    without_daemons: float
+
+
+class Costs(NamedTuple):
+    """One swarm's rounds, and the percentage of a core that its daemons took during all rounds."""
+
+    rounds: list[Round]
+    daemons: float
+
+
+def measure_load(what: str, shops: Mapping[str, Shop], load: Load, rounds: int) -> dict[str, Costs]:
+    """Measure the CPU time for each unit of a load, by the name of the swarm."""
     progress(what)
     with ExitStack() as stack:
         stack.callback(os.sched_setaffinity, 0, os.sched_getaffinity(0))
         deferred = _named({KTHREADD}, "ksoftirqd")
-        measures = {}
+        measures, daemons = {}, {}
         for name, shop in shops.items():
             batch = stack.enter_context(load(shop))
-            roots = _host_processes(shop)
-            _share_one_core({os.getpid(), *_with_descendants(roots)})
+            daemons[name] = _host_processes(shop)
+            _share_one_core({os.getpid(), *_with_descendants(daemons[name])})
             for _ in range(WARM_UP_ROUNDS):
                 batch()
-            measures[name] = partial(_microseconds, batch, roots | deferred)
-        costs = alternate(measures, rounds)
-    return compare(f"{what}, CPU time", costs[OURS], costs[PEER], unit="us", peer=PEER)
+            measures[name] = partial(_round, batch, daemons[name], deferred)
+        before = {name: _cpu_seconds(pids) for name, pids in daemons.items()}
+        start = time.monotonic()
+        results = alternate(measures, rounds)
+        seconds = time.monotonic() - start
+        used = {name: sum(_used_since(before[name]).values()) for name in shops}
+    return {name: Costs(results[name], 100 * used[name] / seconds) for name in shops}
 
 
-def _microseconds(batch: Batch, roots: set[int]) -> float:
-    before = _cpu_seconds(_with_descendants(roots))
+def cost(what: str, deployments: Sequence[Mapping[str, Costs]], part: str = "total") -> Row:
+    """Compare one field of :class:`Round` across the rounds of all deployments."""
+
+    def series(name: str) -> list[float]:
+        return [getattr(result, part) for costs in deployments for result in costs[name].rounds]
+
+    return compare(what, series(OURS), series(PEER), unit="us", peer=PEER)
+
+
+def _round(batch: Batch, daemons: set[int], deferred: set[int]) -> Round:
+    before = _cpu_seconds(_with_descendants(daemons | deferred))
     start = time.thread_time()
     count = batch()
-    seconds = time.thread_time() - start
+    client = time.thread_time() - start
     time.sleep(0.005)  # the servers finish what the client does not wait for
-    seconds += sum(used - before[pid] for pid, used in _cpu_seconds(set(before)).items())
-    return 1e6 * seconds / count
+    used = _used_since(before)
+    total = client + sum(used.values())
+    of_daemons = sum(used.get(pid, 0) for pid in daemons)
+    return Round(1e6 * total / count, 1e6 * (total - of_daemons) / count)
+
+
+def _used_since(before: Mapping[int, float]) -> dict[int, float]:
+    return {pid: used - before[pid] for pid, used in _cpu_seconds(set(before)).items()}
 
 
 def _cpu_seconds(pids: set[int]) -> dict[int, float]:
