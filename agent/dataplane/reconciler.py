@@ -440,8 +440,13 @@ class Reconciler:
             monitor.trust(network.router)
         return CheckResult(drift=drift, gone=tuple(gone), failures=tuple(failures))
 
-    def check_containers(self, network_id: str, endpoint_ids: Iterable[str]) -> CheckResult:
-        """Compare containers' interfaces with their wanted state, and repair them."""
+    def check_containers(
+        self, network_id: str, endpoint_ids: Iterable[str], *, may_skip: bool = False
+    ) -> CheckResult:
+        """Compare containers' interfaces with their wanted state, and repair them.
+
+        With ``may_skip``, they are only compared if something may have changed them.
+        """
         network = self.networks.get(network_id)
         if network is None:
             return CheckResult()
@@ -451,14 +456,22 @@ class Reconciler:
             if endpoint is not None:
                 objects = network.endpoint_objects(endpoint)
                 interfaces += [item for item in objects if isinstance(item, ContainerInterface)]
+        router = network.router
+        monitor = self.kernel.monitor.containers
+        if may_skip:
+            interfaces = [item for item in interfaces if not monitor.skip_comparison(router, item)]
         wanted = keyed(interfaces)
-        observed = self.kernel.observe_containers(network.router, wanted)
+        observed = self.kernel.observe_containers(router, wanted)
         for item in observed.values():
             if isinstance(item, ContainerInterface) and not item.is_managed:
                 owner = network.endpoints[network.owners[item.ifname]]
                 if item.mac != owner.mac:
                     self.on_new_mac(owner.id, item.mac)
-        return self.runner.repair(network.router, wanted, observed)
+        result = self.runner.repair(router, wanted, observed)
+        if not result.drift and not result.failures:
+            for interface in interfaces:
+                monitor.trust(router, interface)
+        return result
 
     def destroy(self) -> None:
         self.tables.forget()

@@ -108,7 +108,7 @@ class Repairs:
     async def check(self, *, may_skip: bool = False) -> CheckResult:
         """Compare the kernel with the wanted state, repair it, and return what was wrong.
 
-        With ``may_skip``, routers for which the kernel has reported no change are left out.
+        With ``may_skip``, routers and containers without a reported change are left out.
         """
         await self._follow_host()
         steps = [await self._check(lambda node: node.encryption.check(time.monotonic()))]
@@ -128,8 +128,9 @@ class Repairs:
 
     async def _check_network(self, network_id: str, *, may_skip: bool) -> CheckResult:
         result = await self._check_place(network_id, force=False, may_skip=may_skip)
+        check_containers = partial(Reconciler.check_containers, may_skip=may_skip)
         for batch in _batches(await self._worker.call(Reconciler.endpoint_ids, network_id)):
-            result += await self._check(Reconciler.check_containers, network_id, batch)
+            result += await self._check(check_containers, network_id, batch)
         return result
 
     async def _check_place(

@@ -250,7 +250,7 @@ class FastPath:
                 self._equip(netlink, self._programs, name, interfaces)
             elif netlink.link(UPLINK) is not None:
                 self.forget_router(name)
-                devices = [link.index for link in netlink.links() if link.kind == "vxlan"]
+                devices = [link.index for link in netlink.links_of_kind("vxlan")]
                 tunnels.detach(netlink, devices)
                 netlink.request(
                     tc.delete_filter(tc.SHARED_INGRESS),

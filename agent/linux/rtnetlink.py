@@ -657,6 +657,21 @@ class RouteSocket(NetlinkSocket):
             if indexes is None or _IFINFO.unpack_from(reply)[2] in indexes
         ]
 
+    def links_of_kind(self, kind: str) -> list[Link]:
+        """Return the links of one kind, such as ``vxlan``, without reading the others."""
+        body = _ifinfo() + nested(_IFLA_LINKINFO, attribute(_IFLA_INFO_KIND, kind))
+        body += attribute(_IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS)
+        links = map(parse_link, self.dump(Message(_GETLINK, 0, body)))
+        return [link for link in links if link.kind == kind]  # Linux ignores an unknown kind.
+
+    def links_in_group(self, group: int) -> list[Link]:
+        """Return the links in a group, without decoding the others."""
+        wanted = attribute(_IFLA_GROUP, group)
+        body = _ifinfo() + attribute(_IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS)
+        replies = self.dump(Message(_GETLINK, 0, body))
+        links = (parse_link(reply) for reply in replies if wanted in reply)
+        return [link for link in links if link.group == group]
+
     def find_address(self, ip: IPAddress) -> int:
         """Return the index of the first link that has the address ``ip``, or 0."""
         request = Message(_GETADDR, 0, _IFADDR.pack(FAMILY[ip.version], 0, 0, 0, 0))

@@ -17,8 +17,8 @@ def find(port: int, version: int) -> frozenset[ForeignTunnel]:
     """
     tunnels = set()
     with RouteSocket() as netlink:
-        for link in netlink.links():
-            if link.kind != "vxlan" or link.port != port:
+        for link in netlink.links_of_kind("vxlan"):
+            if link.port != port:
                 continue
             entries = list(netlink.fdb_entries(link.index))
             remotes = frozenset(ip for _, ip in entries)

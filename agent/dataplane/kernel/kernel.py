@@ -334,7 +334,7 @@ class Kernel:
     def bridges(self) -> frozenset[str]:
         """Return the names of the host's bridges."""
         with self._inside(HOST_SCOPE), RouteSocket() as netlink:
-            return frozenset(link.name for link in netlink.links() if link.kind == "bridge")
+            return frozenset(link.name for link in netlink.links_of_kind("bridge"))
 
     def shares_outbound_prefix(self) -> bool:
         """Return whether an interface of another program is named like our outbound interfaces."""
@@ -342,7 +342,8 @@ class Kernel:
             similar = {
                 index for index, name in socket.if_nameindex() if name.startswith(OUTBOUND_PREFIX)
             }
-            return any(link.group != DEVICE_GROUP for link in netlink.links(similar))
+            links = netlink.links(similar) if similar else []
+            return any(link.group != DEVICE_GROUP for link in links)
 
     def host_ipsec_policies(self) -> list[HostPolicy]:
         """Return the IPsec policies of other programs."""

@@ -101,9 +101,9 @@ def observe(
     elif scope != TUNNEL:
         prefixes = (OUTBOUND_PREFIX,) if scope == OUTBOUND else _ROUTER_LINKS
         with RouteSocket() as netlink:
-            links = [link for link in netlink.links() if link.name.startswith(prefixes)]
-            if scope == OUTBOUND:  # the host's own interfaces may have similar names
-                links = [link for link in links if link.group == DEVICE_GROUP]
+            # The host's own interfaces may have similar names.
+            links = netlink.links_in_group(DEVICE_GROUP) if scope == OUTBOUND else netlink.links()
+            links = [link for link in links if link.name.startswith(prefixes)]
             observed += _netlink_objects(netlink, links)
         observed += _settings(wanted)
         observed += observe_containers(wanted)

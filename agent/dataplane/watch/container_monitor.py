@@ -43,6 +43,9 @@ from swarm.linux.netns import in_new_netns, open_netns
 Port = tuple[str, str]
 """Identifies a container's interface: the scope and the name of its other end."""
 
+MAX_SKIPS: Final = 9
+"""Maximum number of periodic comparisons in a row that a quiet router or container skips."""
+
 _NEWNSID = 88
 _GETNSID = 90
 _NETNSA_NSID = 1
@@ -87,6 +90,7 @@ class ContainerMonitor:
             self._netlink = stack.enter_context(NetlinkSocket())
             groups = (*subscription.ROUTE_GROUPS, subscription.NSID_GROUP)
             self.sockets: list[socket.socket] = []
+            self._is_listening = True
             try:
                 for protocol, numbers, clauses in (
                     (NETLINK_ROUTE, groups, _ROUTE_FILTER),
@@ -95,6 +99,7 @@ class ContainerMonitor:
                     sock = subscription.subscribe(protocol, numbers, clauses, peers=True)
                     self.sockets.append(stack.enter_context(sock))
             except OSError as error:  # The periodic check still finds changes.
+                self._is_listening = False
                 log.warning("containers.unwatched", reason=str(error), needs="CAP_NET_BROADCAST")
             self._closing = stack.pop_all()
         self._numbers = itertools.count()
@@ -102,6 +107,8 @@ class ContainerMonitor:
         self._nsids: dict[Port, int] = {}
         self._creating: set[int] = set()
         self._containers: dict[int, dict[Port, ContainerInterface]] = {}
+        self._trusted: dict[Port, tuple[ContainerInterface, int]] = {}
+        """The interfaces that were found intact, and how many more comparisons each may skip."""
 
     def close(self) -> None:
         self._closing.close()
@@ -115,11 +122,32 @@ class ContainerMonitor:
 
     def remove(self, port: Port) -> None:
         self._new.pop(port, None)
+        self._trusted.pop(port, None)
         nsid = self._nsids.pop(port, None)
         if nsid is not None:
             del self._containers[nsid][port]
             if not self._containers[nsid]:
                 del self._containers[nsid]
+
+    def trust(self, scope: str, interface: ContainerInterface) -> None:
+        """Record that a comparison has found an interface intact."""
+        port = scope, interface.ifname
+        if self._is_listening and interface.is_managed and port in self._nsids:
+            # The first pause varies, so that the containers' comparisons are spread evenly.
+            skips = MAX_SKIPS if port in self._trusted else self._nsids[port] % (MAX_SKIPS + 1)
+            self._trusted[port] = interface, skips
+
+    def skip_comparison(self, scope: str, interface: ContainerInterface) -> bool:
+        """Return whether an interface's periodic comparison can be skipped, and count it if so.
+
+        That is the case if it was intact at the last one, and has had no notification since.
+        """
+        port = scope, interface.ifname
+        intact, skips = self._trusted.get(port, (None, 0))
+        if not skips or intact != interface:
+            return False
+        self._trusted[port] = interface, skips - 1
+        return True
 
     def subscribe(self) -> None:
         """Start watching the added interfaces.
@@ -177,6 +205,7 @@ class ContainerMonitor:
         for nsid in changed | with_tables:
             for port, interface in self._containers.get(nsid, {}).items():
                 changes.ports.add(port)
+                self._trusted.pop(port, None)
                 if nsid in with_tables:
                     changes.tables.add(interface.netns)
         return changes

@@ -36,7 +36,7 @@ from agent.dataplane.plan.objects import (
     Sysctl,
     VethPort,
 )
-from agent.dataplane.watch.container_monitor import ContainerMonitor
+from agent.dataplane.watch.container_monitor import MAX_SKIPS, ContainerMonitor
 from agent.dataplane.watch.sysctl_monitor import SysctlMonitor
 from agent.linux import rtnetlink
 from agent.linux.descriptors import lifted_if_plenty
@@ -86,9 +86,6 @@ from swarm.reports.mesh import MESH_ADDRESSES
 from swarm.util.ip import IPAddress
 
 THREAD_NAME: Final = "swarm-dataplane"
-
-MAX_SKIPS: Final = 9
-"""Maximum number of periodic comparisons in a row that a router without notifications skips."""
 
 _NEWGEN = 10 << 8 | 15
 _GEN_PROC_NAME = 3

@@ -1,4 +1,4 @@
-"""The periodic check skips a router only while nothing can have changed it."""
+"""The periodic check skips a router or a container only while nothing can have changed it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from support.namespaces import dataplanes, notifications
 from support.namespaces.overlay import Node, Overlay
 from support.namespaces.peers import remove_peer
 
-from agent.dataplane.watch.monitor import MAX_SKIPS
+from agent.dataplane.watch.container_monitor import MAX_SKIPS
 
 pytestmark = pytest.mark.netns
 
@@ -67,3 +67,18 @@ def test_a_change_without_a_notification_is_repaired_after_the_last_skip(
     one.call(dataplanes.plane_nft, net.id, "flush set netdev overswarm macs")
     one.in_worker(notifications.consume)
     assert checks_until_repair(one) == MAX_SKIPS + 1
+
+
+@pytest.mark.parametrize("is_noticed", [True, False], ids=["noticed", "unnoticed"])
+def test_a_container_is_compared_after_a_notification_or_the_last_skip(
+    world: Overlay, network: Any, is_noticed: bool
+) -> None:
+    net = network(1)
+    one, _ = world.pair(net, planes=1)
+    container = world.attach(one, net, "10.0.1.2/24")
+    for _ in range(2):  # After the first comparison, the number of skips varies.
+        make_quiet(one)
+    container.sh("ip link set eth0 mtu 1300")
+    if is_noticed:
+        one.in_worker(notifications.consume_of_containers)
+    assert checks_until_repair(one) == (1 if is_noticed else MAX_SKIPS + 1)

@@ -21,3 +21,8 @@ def ignore_link_states(reconciler: Reconciler) -> None:
     for subscription in reconciler.kernel.monitor._subscriptions.values():
         if subscription.scope != HOST_SCOPE and subscription.protocol == NETLINK_ROUTE:
             attach_filter(subscription.socket, _compile(clauses))
+
+
+def consume_of_containers(reconciler: Reconciler) -> None:
+    """Like :func:`consume`, for the notifications from inside containers."""
+    reconciler.kernel.monitor.containers.read()
