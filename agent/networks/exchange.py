@@ -14,7 +14,7 @@ from agent.dataplane import Dataplane
 from agent.gossip import ChangeKind, Gossip, TableChange
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, decode_endpoint_untrusted, task_id_of
 from agent.lifecycle.supervision import RetryLoop
-from agent.networks.absent_peers import AbsentPeer
+from agent.networks.absent_peers import GONE_AFTER, AbsentPeer
 from agent.networks.lans import Lan
 from agent.networks.network import LocalNetwork
 from agent.networks.routes import CLAIM_TABLE
@@ -36,19 +36,13 @@ log = structlog.get_logger(component="networks")
 
 @dataclass(slots=True)
 class _Kept:
-    """An entry of an absent node. It is withdrawn from its network while the host is silent.
-
-    Attributes:
-        is_unlisted: it names a task that the leader's list has omitted. This outlasts the list,
-            which ends with the session, or before the node is back in gossip.
-    """
+    """An entry of an absent node. It is withdrawn from its network while the host is silent."""
 
     value: bytes
     owner: str
     vtep: IPAddress | None
     is_withdrawn: bool = False
     is_restarting: bool = True
-    is_unlisted: bool = False
 
 
 class EndpointExchange:
@@ -72,6 +66,11 @@ class EndpointExchange:
         """Addresses of nodes that are no longer in the cluster."""
         self._live_tasks = LiveTasks()
         self._unconfirmed_services: Container[str] = ()
+        self._unlisted: dict[_Entry, float] = {}
+        """The entries that the leader's list has withdrawn, with the time of that.
+
+        This outlasts the list, which ends before the node is back in gossip.
+        """
         self._kept: dict[_Entry, _Kept] = {}
         self._absent: dict[str, AbsentPeer] = {}
         """The presence of the absent nodes whose entries are kept."""
@@ -93,7 +92,7 @@ class EndpointExchange:
         kept = self._kept.pop(entry, None)
         self._held.pop(entry, None)
         if change.kind is not ChangeKind.DELETE:
-            if kept is not None and kept.is_unlisted and kept.value == change.value:
+            if entry in self._unlisted:
                 self._release_later(change, withheld_from=network)
             elif change.table == ENDPOINT_TABLE and _is_from_before_absence(network, change):
                 self._hold(network, change, is_restarting=kept is not None and kept.is_restarting)
@@ -152,23 +151,27 @@ class EndpointExchange:
         ):
             self._live_tasks = live_tasks
             self._unconfirmed_services = services
-            if not live_tasks.addresses:
-                continue
-            for entry, kept in self._kept.items():
-                self._check_listed(entry, kept)
-            for network_id, network in self._networks.items():
-                for table, key in tuple(network.cache.unconfirmed):
-                    cached = network.cache.entries[table, key]
-                    entry = (network_id, table, key)
-                    self._check_listed(
-                        entry, _Kept(cached.value, cached.owner, self._vtep_of(entry))
-                    )
+            oldest = asyncio.get_running_loop().time() - GONE_AFTER
+            self._unlisted = {entry: at for entry, at in self._unlisted.items() if at > oldest}
+            if live_tasks.addresses:
+                for entry, kept in (self._saved_entries() | self._kept).items():
+                    self._check_listed(entry, kept)
+
+    def _saved_entries(self) -> dict[_Entry, _Kept]:
+        """Return the entries of overlay networks that are only known from disk."""
+        entries = {}
+        for network_id, network in self._networks.items():
+            for table, key in sorted(network.cache.unconfirmed):
+                entry = (network_id, table, key)
+                cached = network.cache.entries[table, key]
+                entries[entry] = _Kept(cached.value, cached.owner, self._vtep_of(entry))
+        return entries
 
     def _check_listed(self, entry: _Entry, kept: _Kept) -> None:
         """Withdraw a task's names if it is not listed. Its route stays for open connections."""
         network_id, table, key = entry
         host = self._failed_host(kept.owner) or str(kept.vtep)
-        if table != ENDPOINT_TABLE or kept.is_unlisted or host not in self._live_tasks.addresses:
+        if table != ENDPOINT_TABLE or host not in self._live_tasks.addresses:
             return
         try:
             record = decode_endpoint_untrusted(kept.value)
@@ -179,7 +182,8 @@ class EndpointExchange:
         is_known = task_id and record.service_id not in self._unconfirmed_services
         if is_known and task_id not in self._live_tasks.task_ids:
             log.info("endpoint.unlisted", network=network_id, container=record.name)
-            kept.is_unlisted = kept.is_withdrawn = True
+            self._kept.pop(entry, None)
+            self._unlisted[entry] = asyncio.get_running_loop().time()
             if network := self._find(network_id):
                 network.remove_entry(table, key)
 
@@ -213,6 +217,7 @@ class EndpointExchange:
             self._release_later(change, withheld_from)
             return
         del self._held[entry]
+        self._unlisted.pop(entry, None)
         network = self._find(change.network)
         if network is None:
             return
@@ -263,10 +268,8 @@ class EndpointExchange:
         for entry in sorted(self._kept, key=lambda entry: entry[1] != PEER_TABLE):
             kept = self._kept[entry]
             peer = self._absent[kept.owner]
-            if not kept.is_unlisted:
-                self._apply(entry, kept, peer, now)
-            awaits_return = kept.is_unlisted or peer.presence is not Presence.STOPPED
-            may_recover = kept.owner in hosts and awaits_return
+            self._apply(entry, kept, peer, now)
+            may_recover = kept.owner in hosts and peer.presence is not Presence.STOPPED
             if kept.is_withdrawn and not may_recover:
                 del self._kept[entry]
         self._absent = {kept.owner: self._absent[kept.owner] for kept in self._kept.values()}
