@@ -78,17 +78,20 @@ class LocalService:
         engine_problem = problem_in(member.engine.state.value.problem)
         if engine_problem is not None:
             response.engine_problem.CopyFrom(codec.encode(engine_problem))
+        address_warning = addressing.address_warning(member)
+        if address_warning is not None:
+            response.warnings.append(codec.encode(address_warning))
         info = member.info
         if info is not None:
             response.node_id = info.node_id
             response.cluster_id = info.cluster_id
             response.manager = info.manager
             response.log = log_kind
-            response.listen_addr = info.addresses.listen
-            response.advertise_addr = info.addresses.advertise
-            response.data_path_addr = info.addresses.data_path
-            response.local_advertise_addr = info.addresses.advertise_nat
-            response.local_data_path_addr = info.addresses.data_path_nat
+            response.listen_addr = info.configured.listen
+            response.advertise_addr = info.configured.advertise
+            response.data_path_addr = info.configured.data_path
+            response.local_advertise_addr = info.configured.advertise_nat
+            response.local_data_path_addr = info.configured.data_path_nat
         running = member.running
         if running is not None:
             response.data_path_port = running.data_path_port

@@ -16,8 +16,9 @@ from agent.member.settings import AddressOptions
 from agent.member.state import MemberInfo
 from agent.watched import wait_for
 from swarm.contract import NOT_IN_SWARM
-from swarm.errors import HostError, InvalidArgumentError, PreconditionError
+from swarm.errors import HostError, InvalidArgumentError, PreconditionError, SwarmError
 from swarm.net.sockets import split_target
+from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress
 
 log = structlog.get_logger(component="member")
@@ -50,8 +51,8 @@ async def set_addresses(member: Member, options: AddressOptions) -> MemberInfo:
 async def with_addresses(member: Member, info: MemberInfo, options: AddressOptions) -> MemberInfo:
     """Return a copy of ``info`` in which the addresses set in ``options`` are replaced."""
     host = await asyncio.to_thread(follow.look, member.other_managers())
-    addresses = await asyncio.to_thread(follow.change, info.addresses, options, host)
-    return dataclasses.replace(info, addresses=addresses)
+    addresses = await asyncio.to_thread(follow.change, info.configured, options, host)
+    return dataclasses.replace(info, addresses=addresses, suspended=None)
 
 
 async def follow_host(member: Member) -> None:
@@ -82,12 +83,46 @@ async def follow_host(member: Member) -> None:
 async def _follow_once(member: Member, info: MemberInfo) -> bool:
     """Adopt the host's current addresses. Return True if no further polling is needed."""
     host = await asyncio.to_thread(follow.look, member.other_managers())
-    addresses = await asyncio.to_thread(follow.follow, info.addresses, host)
-    if addresses != info.addresses:
-        await move(member, dataclasses.replace(info, addresses=addresses))
-    member.address_problem = follow.missing(addresses, host)
+    addresses = await asyncio.to_thread(follow.follow, info.configured, host)
+    problem = follow.missing(addresses, host)
+    wanted = dataclasses.replace(info, addresses=addresses, suspended=None)
+    fallback = follow.on_loopback(addresses, host)
+    if follow.local(fallback) != follow.local(addresses) and info.manager and host.alone:
+        on_loopback = dataclasses.replace(info, addresses=fallback, suspended=addresses)
+        works_alone = address_warning(member) is not None
+        is_only_node = works_alone or await _is_only_node(member)
+        if is_only_node is None and fallback.listen != info.addresses.listen:
+            # The manager cannot answer until it has an address to listen on.
+            await move(member, on_loopback)
+            member.address_problem = problem
+            info = on_loopback
+            is_only_node = await _is_only_node(member)
+        if is_only_node:
+            problem = ""
+        if is_only_node or info.suspended:
+            wanted = on_loopback
+    if wanted != info:
+        await move(member, wanted)
+    member.address_problem = problem
     member.changes.notify()
-    return addresses == info.addresses and follow.is_settled(addresses, host)
+    return wanted == info and follow.is_settled(addresses, host)
+
+
+async def _is_only_node(member: Member) -> bool | None:
+    """Return whether the swarm has no other node, or None if this manager does not answer."""
+    await member.manager_started()
+    try:
+        return await member.manager_client.count_nodes() == 1
+    except SwarmError:
+        return None
+
+
+def address_warning(member: Member) -> Problem | None:
+    """Return a warning if this is the swarm's only node, and works without a lost address."""
+    info = member.info
+    if info is None or info.suspended is None or member.address_problem:
+        return None
+    return follow.loopback_warning(info.suspended, info.addresses)
 
 
 async def move(member: Member, info: MemberInfo) -> None:
@@ -114,8 +149,14 @@ async def move(member: Member, info: MemberInfo) -> None:
     member.info = info
     member.damage = ""
     member.address_problem = ""
-    if member.manager is not None:
+    is_same_manager = old is not None and _of_manager(old) == _of_manager(info)
+    if member.manager is not None and not is_same_manager:
         await member.manager.reconfigure()
+
+
+def _of_manager(info: MemberInfo) -> tuple[str, str]:
+    """Return the addresses that the manager process is configured with."""
+    return info.addresses.listen, info.addresses.manager
 
 
 async def choose_addresses(options: AddressOptions, manager: str = "") -> Addresses:

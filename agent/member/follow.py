@@ -4,6 +4,8 @@ An address that was detected, or given as the name of an interface, follows that
 the interface has no address, a detected one moves to another interface, and returns afterwards. An
 IP address that the user chose never changes, but the private address behind it does, if there is
 NAT.
+
+The only node of a swarm does not need a lost address, and uses the loopback address meanwhile.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from agent.member.address import (
 from agent.member.settings import AddressOptions
 from swarm.errors import InvalidArgumentError, SwarmError
 from swarm.net.sockets import join_address
-from swarm.reports.problems import status_message
+from swarm.reports.problems import Problem, status_message
 from swarm.util.ip import IPAddress
 
 AUTO: Final = "auto"
@@ -44,6 +46,8 @@ POLL_SECONDS: Final = 2.0
 """Polling interval while a node's address is missing or is not on its usual interface."""
 
 CONNECT_SECONDS: Final = 2.0
+
+_LOOPBACK: Final = {4: "127.0.0.1", 6: "::1"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -236,16 +240,55 @@ def _chosen(given: str, current: str) -> str:
     return given or current
 
 
+def on_loopback(addresses: Addresses, host: HostView) -> Addresses:
+    """Return a node's addresses with the loopback address in place of those that its host has lost.
+
+    The public addresses stay, as behind NAT. Unlike the host's new address, the loopback address
+    cannot expose a manager that was told to listen on a private network.
+    """
+    if addresses.listen_host and not host.has(addresses.listen_host):
+        _, port = split_host_port(addresses.listen)
+        addresses = replace(addresses, listen=join_address(_loopback(addresses.listen_host), port))
+    if not host.has(addresses.local_advertise):
+        addresses = replace(addresses, advertise_nat=_loopback(addresses.advertise))
+    if not host.has(addresses.local_data_path):
+        addresses = replace(addresses, data_path_nat=_loopback(addresses.data_path))
+    return addresses
+
+
+def _loopback(address: str) -> str:
+    return _LOOPBACK[ipaddress.ip_address(address).version]
+
+
 def missing(addresses: Addresses, host: HostView) -> str:
     """Return an error message if the host has lost one of the addresses, or an empty string."""
-    for purpose, address in local(addresses).items():
-        if not host.has(address):
-            option = f"--{purpose.replace(' ', '-')}-addr"
-            return status_message(
-                f"the {purpose} address {address} is no longer an address of this host",
-                f"restore it, or run 'swarm node set-address {option} ADDRESS' on this node",
-            )
-    return ""
+    lost = [purpose for purpose, address in local(addresses).items() if not host.has(address)]
+    if not lost:
+        return ""
+    problem = _loss(addresses, lost)
+    return status_message(problem.text, problem.remedy)
+
+
+def loopback_warning(configured: Addresses, used: Addresses) -> Problem:
+    """Return the warning for a node that uses the result of :func:`on_loopback`."""
+    in_effect = local(used)
+    lost = [purpose for purpose, ip in local(configured).items() if ip != in_effect[purpose]]
+    problem = _loss(configured, lost)
+    return replace(problem, text=f"other nodes cannot join, because {problem.text}")
+
+
+def _loss(addresses: Addresses, purposes: Sequence[str]) -> Problem:
+    """Describe the loss of the addresses with these purposes, and the command that replaces all."""
+    options = [
+        f"--{purpose.replace(' ', '-')}-addr ADDRESS"
+        for purpose in purposes
+        if purpose != "data path" or addresses.data_path != addresses.advertise
+    ]
+    first = purposes[0]
+    return Problem(
+        text=f"the {first} address {local(addresses)[first]} is no longer an address of this host",
+        remedy=f"restore it, or run 'swarm node set-address {' '.join(options)}' on this node",
+    )
 
 
 def is_settled(addresses: Addresses, host: HostView) -> bool:

@@ -155,6 +155,10 @@ class ManagerClient:
             nodes = [node for node in nodes if UNSEEN_LABEL in node.description.engine.labels]
         return tuple(node.status.addr for node in nodes if node.status.addr)
 
+    async def count_nodes(self) -> int:
+        """Return the number of nodes in the cluster, including those that are down."""
+        return len(await self._nodes(STATUS_TIMEOUT))
+
     async def _nodes(self, seconds: float = LIST_TIMEOUT) -> Sequence[objects_pb2.Node]:
         async with self._channel() as channel:
             stub = control_pb2_grpc.ControlStub(channel)

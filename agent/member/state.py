@@ -93,6 +93,13 @@ class MemberInfo:
     cluster_id: str
     manager: bool
     addresses: Addresses
+    suspended: Addresses | None = None
+    """The configured addresses, while ``addresses`` has the loopback address for a lost one."""
+
+    @property
+    def configured(self) -> Addresses:
+        """The addresses that are saved, and shown to the user."""
+        return self.suspended or self.addresses
 
     def others(self, managers: Iterable[Peer]) -> tuple[Peer, ...]:
         """Return all managers except this node."""
@@ -200,7 +207,8 @@ class StateDirectory:
 
     @_queued
     def save(self, info: MemberInfo) -> None:
-        content = dataclasses.asdict(info)
+        content = dataclasses.asdict(dataclasses.replace(info, addresses=info.configured))
+        del content["suspended"]
         origin = {key: content["addresses"].pop(key) for key in _ORIGIN}
         content["addresses"] = {key: value for key, value in content["addresses"].items() if value}
         write_json(self.path / ORIGIN_FILE, origin, durable=True)

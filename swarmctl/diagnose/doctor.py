@@ -103,6 +103,8 @@ def examine(
         yield failed("daemon", f"this node {_STATES[info.lifecycle]}: {problem.text}", remedy)
     else:
         yield passed("daemon", f"version {info.version} is running and connected to a manager")
+    for finding in info.warnings:
+        yield warning("daemon", finding.text, finding.remedy)
     if info.manager and (stalls := _ask_if_manager_hangs(client)):
         yield from judge_stalls("this node", stalls)
         text = "the other nodes cannot be checked through this manager"

@@ -74,7 +74,8 @@ async def info(call: Call) -> Response:
         swarm = await _swarm(call, node)
         result = {**(await about or _host(node)), "Swarm": swarm}
         raft = swarm.get("Cluster", {}).get("Spec", {}).get("Raft", {})
-        if warnings := [f"WARNING: {text}" for text in ineffective_settings(raft)]:
+        texts = (*ineffective_settings(raft), *swarm.get("Warnings", ()))
+        if warnings := [f"WARNING: {text}" for text in texts]:
             result["Warnings"] = [*(result.get("Warnings") or ()), *warnings]
         return answer(result)
     finally:
@@ -129,6 +130,8 @@ async def _swarm(call: Call, node: local_pb2.InfoResponse, *, local: bool = Fals
         "Error": node.error,
         "RemoteManagers": managers or None,
     }
+    if node.warnings:
+        result["Warnings"] = [f"{warning.text}: {warning.remedy}" for warning in node.warnings]
     if node.manager and node.lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
         if local:
             return {**result, "ControlAvailable": True}

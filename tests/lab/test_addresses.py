@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import ip_address
 
 import pytest
-from support.lab.cluster import Cluster
+from support.lab.cluster import PROGRAM, Cluster
 from support.lab.labs import clean_lab
 from support.lab.majority import await_managers, statuses
 from support.lab.nodes import await_active, await_info, await_status, await_traffic, info
@@ -101,6 +101,62 @@ def test_chosen_address_is_changed_with_one_command(cluster):
     await_traffic(cluster, "m1", "w1")
     cluster.swarm("w1", "node", "set-address", "--advertise-addr", "auto", "--listen-addr", "auto")
     await_active(cluster, "w1")
+
+
+@pytest.mark.parametrize(
+    ("option", "ipv6_only"),
+    [
+        ("--listen-addr", False),
+        pytest.param("--advertise-addr", False, marks=pytest.mark.release),
+        pytest.param("--advertise-addr", True, marks=pytest.mark.release),
+    ],
+)
+def test_only_node_works_without_its_chosen_address(option, ipv6_only):
+    def await_work(name, *, warned):
+        await_info(cluster, "m1", lambda node: bool(node.warnings) is warned)
+        await_active(cluster, "m1")
+        await_status(cluster, "m1", "ready")
+        cluster.serve("m1", name, "blue")
+        cluster.eventually_executes("m1", name, *PROGRAM, "fetch", "http://first:8080/")
+
+    with clean_lab("adr1") as lab:
+        lab.build(["m1"], ipv6_only=ipv6_only)
+        cluster, chosen = Cluster(lab), lab.state.hosts["m1"]
+        cluster.swarm("m1", "init", option, chosen.address)
+        cluster.network("blue")
+        cluster.serve("m1", "first", "blue")
+
+        readdress(cluster, "m1")
+        await_work("moved", warned=True)
+        for command in (["info"], ["join-token", "worker"], ["doctor"]):
+            result = cluster.attempt("m1", *command)
+            assert result.returncode == 0, result.stdout
+            assert "other nodes cannot join" in result.stdout + result.stderr
+
+        lab.readdress("m1", chosen.number)
+        await_work("returned", warned=False)
+
+        lab.kill("m1")
+        address = readdress(cluster, "m1")
+        lab.start("m1")
+        await_work("restarted", warned=True)
+        assert info(cluster, "m1").advertise_addr == chosen.address
+
+        advice = info(cluster, "m1").warnings[0].remedy.split("'")[1]
+        cluster.swarm("m1", *advice.replace("ADDRESS", address).split()[1:])
+        await_work("corrected", warned=False)
+        await_status(cluster, "m1", "ready", address)
+
+
+@pytest.mark.release
+def test_only_manager_needs_its_chosen_address_for_its_worker(cluster):
+    chosen = cluster.lab.state.hosts["m1"]
+    cluster.swarm("m1", "node", "set-address", "--advertise-addr", chosen.address)
+    readdress(cluster, "m1")
+    assert not await_info(cluster, "m1", lambda node: "set-address" in node.problem).warnings
+    cluster.lab.readdress("m1", chosen.number)
+    cluster.swarm("m1", "node", "set-address", "--advertise-addr", "auto")
+    await_active(cluster, "m1", "w1")
 
 
 @pytest.mark.release

@@ -247,6 +247,8 @@ def unlock(client: Client) -> None:
 def info(client: Client, form: str) -> None:
     """Display information about this node."""
     answer = client.info()
+    for warning in answer.warnings:
+        print_warning(f"{warning.text}: {warning.remedy}")
     fields = {
         "Version": answer.version,
         "Name": answer.hostname,

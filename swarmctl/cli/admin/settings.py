@@ -10,8 +10,9 @@ import click
 
 from swarm.contract import ENCRYPT_NETWORKS_LABEL, ETCD_CERTIFICATES, SCHEDULER_LABEL
 from swarm.errors import PreconditionError, SwarmError
-from swarmctl.cli.api import Api, path
+from swarmctl.cli.api import NODE_INFO, Api, path
 from swarmctl.cli.parsing.options import DURATION, add_options, flag, option, pass_api, pass_client
+from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.printing.progress import spinner
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.views import find_node
@@ -72,7 +73,10 @@ def join_token(api: Api, role: str, quiet: bool, rotate: bool) -> None:
         return
     if rotate:
         click.echo(f"Successfully rotated {role} join token.\n")
-    print_join_command(role, token, find_node(api, "self")["ManagerStatus"]["Addr"])
+    node = api.get(NODE_INFO)["Swarm"]
+    print_join_command(role, token, find_node(api, node["NodeID"])["ManagerStatus"]["Addr"])
+    for warning in node.get("Warnings") or ():
+        print_warning(warning)
 
 
 def print_join_command(role: str, token: str, address: str) -> None:

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from ipaddress import ip_address
 
 import pytest
 
 from agent.member.address import Addresses, HostAddress, resolve
-from agent.member.follow import HostView, change, follow, is_settled, missing
+from agent.member.follow import (
+    HostView,
+    change,
+    follow,
+    is_settled,
+    loopback_warning,
+    missing,
+    on_loopback,
+)
 from agent.member.settings import AddressOptions
 from swarm.errors import InvalidArgumentError
 
@@ -58,6 +67,39 @@ def test_chosen_address_stays_and_is_missed(options, flag):
     assert follow(old, moved) == old
     assert f"swarm node set-address {flag}" in missing(old, moved)
     assert not missing(old, TWO)
+
+
+@pytest.mark.parametrize(
+    ("options", "listen", "manager", "data_path"),
+    [
+        ({"advertise": "10.0.0.1"}, "0.0.0.0:2377", "127.0.0.1:2377", "127.0.0.1"),
+        ({"listen": "10.0.0.1:4000"}, "127.0.0.1:4000", "127.0.0.1:4000", "127.0.0.1"),
+        (
+            {"advertise": "10.0.0.1", "data_path": "eth1"},
+            "0.0.0.0:2377",
+            "127.0.0.1:2377",
+            "10.1.0.1",
+        ),
+        (
+            {"advertise": "eth1", "data_path": "10.0.0.1"},
+            "0.0.0.0:2377",
+            "10.1.0.1:2377",
+            "127.0.0.1",
+        ),
+    ],
+)
+def test_loopback_replaces_lost_addresses_until_the_advice_is_followed(
+    options, listen, manager, data_path
+):
+    old, moved = chosen(TWO, **options), host("eth0=10.0.0.2", "eth1=10.1.0.1")
+    assert on_loopback(old, TWO) == old
+    used = on_loopback(old, moved)
+    assert (used.listen, used.local_manager, used.local_data_path) == (listen, manager, data_path)
+    assert (used.manager, used.data_path) == (old.manager, old.data_path)
+
+    flags = re.findall(r"--(\S+) ADDRESS", loopback_warning(old, used).remedy)
+    given = AddressOptions(**{flag.replace("-", "_"): "10.0.0.2" for flag in flags})
+    assert not missing(change(old, given, moved), moved)
 
 
 def test_detected_address_waits_for_a_vpn_although_there_is_a_default_route():

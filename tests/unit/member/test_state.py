@@ -40,6 +40,14 @@ async def test_saved_membership_is_loaded(tmp_path: Path) -> None:
     assert '"node_id": "m"' in (tmp_path / "state.json").read_text()
 
 
+async def test_loopback_address_is_not_saved_in_place_of_a_lost_one(tmp_path: Path) -> None:
+    state = StateDirectory(tmp_path)
+    used = replace(STATE.addresses, advertise_nat="127.0.0.1")
+    await state.save(replace(STATE, addresses=used, suspended=STATE.addresses))
+    assert await state.load() == STATE
+    assert "suspended" not in (tmp_path / "node.json").read_text()
+
+
 async def test_membership_stays_readable_for_the_previous_release(tmp_path: Path) -> None:
     """It rejects unknown keys, and users go back to it if an upgrade fails."""
     state = StateDirectory(tmp_path)
