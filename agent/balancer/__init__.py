@@ -8,6 +8,7 @@ ports. A connection keeps its backend, and the backend sees the client's own add
 - :mod:`agent.balancer.slots`: maintains the list from which a connection takes its backend.
 - :mod:`agent.balancer.rules`: the nftables tables for virtual addresses and for published ports.
 - :mod:`agent.balancer.planner`: computes incremental changes to these tables.
+- :mod:`agent.balancer.turns`: the counters with which a service's backends take turns.
 - :mod:`agent.balancer.host_addresses`: tracks the host's IP addresses.
 - :mod:`agent.balancer.established`: decides whether established connections continue or are reset.
 - :mod:`agent.balancer.connections`: applies that decision, with the next four modules.

@@ -1,8 +1,8 @@
 """Tracks each service's backends and their shares of new connections. This module does no I/O.
 
 A service is identified by its *frontend*: a virtual address, or a published port of this host. It
-has a list of *slots*, and a new connection takes one of them at random. A backend has as many slots
-as its weight, and keeps them while others come and go, so that few rules change.
+has a list of *slots*, which new connections take in turn. If all weights are equal, a backend has
+one slot, and keeps it while others come and go, so that few rules change.
 
 With session affinity the client's address is hashed to one of :data:`BUCKETS` slots instead. Every
 node computes the same slots, and few clients have to move when a backend is added or removed.
@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from agent.balancer.slots import Share, SlotList
+from agent.balancer.slots import Share, SlotList, interleave
 from agent.dataplane import PathState
 from agent.gossip.records import EndpointRecord
 from swarm.settings.balancing import MAX_WEIGHT, Balancing
@@ -102,6 +102,8 @@ class Backend:
         sticky: whether the service has session affinity.
         has_buckets: whether session affinity uses :data:`BUCKETS` slots. Otherwise each target has
             one, and most clients move when the targets change.
+        in_turn: whether connections take the slots in turn. Otherwise they take a random one,
+            which needs no nftables chain for each frontend.
         released: whether the backend only preserves established connections. A frontend that has
             no other backends neither translates nor refuses new ones.
         local: whether the target is on this node, where other nodes' connections reach it too.
@@ -118,6 +120,7 @@ class Backend:
     weight: int = 1
     sticky: bool = False
     has_buckets: bool = True
+    in_turn: bool = True
     released: bool = False
     local: bool = False
     gateway: IPAddress | None = None
@@ -164,21 +167,24 @@ def backend_of_record(
 class Slots:
     """The list of targets from which one is chosen for each new connection.
 
-    The choice is random, or a hash of the client's address if ``sticky`` is true.
+    With ``sticky``, a hash of the client's address decides. Otherwise the targets are chosen
+    ``in_turn``, or at random.
     """
 
     targets: tuple[Target, ...] = ()
     sticky: bool = False
+    in_turn: bool = True
 
 
 @dataclass(slots=True)
 class _Shares:
-    """A service's slots, and the number of its backends that have each of three properties."""
+    """A service's slots, and the number of its backends that have each of four properties."""
 
     slots: SlotList[Target] = field(default_factory=SlotList)
     released: int = 0
     sticky: int = 0
     without_buckets: int = 0
+    at_random: int = 0
 
     def add(self, key: str, backend: Backend) -> None:
         self._count(backend, 1)
@@ -194,6 +200,7 @@ class _Shares:
         self.released += step * backend.released
         self.sticky += step * backend.sticky
         self.without_buckets += step * (not backend.has_buckets)
+        self.at_random += step * (not backend.in_turn)
 
 
 class BackendTable:
@@ -339,7 +346,7 @@ class BackendTable:
             (only,) = backends.values()
             if only.released:
                 return None
-            if only.weight == 1 and not only.sticky:
+            if not only.sticky:
                 return Slots((only.target,) if only.serving else ())
         if shares is None:
             shares = self._shares[frontend] = _Shares()
@@ -349,7 +356,8 @@ class BackendTable:
         if backends and shares.released == len(backends):
             return None
         if not (targets and shares.sticky):
-            return Slots(tuple(targets[:MAX_SLOTS]))
+            weighted = interleave(targets, shares.slots.weights, MAX_SLOTS)
+            return Slots(weighted, in_turn=not shares.at_random)
         if shares.without_buckets:
             return Slots(tuple(sorted(shares.slots.weights, key=str)), sticky=True)
         return Slots(sticky_slots(shares.slots.weights), sticky=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -408,7 +409,7 @@ class Balancer:
             )
             self._networks[place] = _Network(
                 connections=connections,
-                table=ServiceTable(layout),
+                table=ServiceTable(layout, seed=secrets.randbits(64)),
                 held=is_mesh and self._networks[HOST].held,
             )
         return self._networks[place]

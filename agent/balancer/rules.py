@@ -3,9 +3,10 @@
 ``inet overswarm-services`` in each network's router translates virtual addresses, and
 ``inet overswarm-ports`` in the ingress network's router translates published ports. In both:
 
-1. The map ``vips`` leads a packet to the chain for the service's number of slots.
-2. The chain ``pick4-3`` selects one of 3 slots at random, and ``hash4-3`` by the client's address.
-   The packet mark carries the number of the slot to the next rule.
+1. The map ``vips`` leads a packet to a chain for the service's number of slots.
+2. A chain ``turn4-3-...`` selects each of 3 slots in turn (:mod:`agent.balancer.turns`),
+   ``hash4-3`` selects one by the client's address, and ``pick4-3`` at random. The packet mark
+   carries the number of the slot to the next rule.
 3. The map ``slots`` has the backend for each service and slot.
 
 ``inet overswarm-ports`` on the host has one target for each port: the routing mesh, or a container
@@ -81,6 +82,14 @@ def _sets(groups: Mapping[str, Group]) -> dict[str, str]:
     return sets
 
 
+def _balance(suffix: str, group: Group) -> tuple[str, str]:
+    """Return the rules that choose a connection's slot, and send it to the backend in that slot."""
+    return (
+        f"{group.key} vmap @vips{suffix}",
+        f"dnat {group.ip} to {group.key} . meta mark map @slots{suffix}",
+    )
+
+
 def _record_use(*, of_ports: bool) -> Chain:
     """Return the chain that records the backend of each new connection to a table's services.
 
@@ -109,8 +118,8 @@ def _virtual_addresses() -> Layout:
         )
         sets[f"self{version}"] = f"{address} . {address} : {address}"
         to_service = f"input {ip} daddr @known{version}"
+        rules += [f"prerouting {rule}" for rule in _balance(f"{version}", groups[f"{version}"])]
         rules += [
-            f"prerouting {ip} daddr vmap @vips{version}",
             f"postrouting ct status dnat snat {ip} to {ip} saddr . {ip} daddr map @self{version}",
             # Only packets to services without backends get here.
             f"{to_service} meta l4proto tcp reject with tcp reset",
@@ -146,15 +155,15 @@ def _port_group(version: int, *, by_address: bool) -> Group:
 
 def _mesh_ports() -> Layout:
     groups = {f"{version}at": _port_group(version, by_address=True) for version in (4, 6)}
-    rules = tuple(
-        f'iifname "{MESH_PEER}" {group.key} vmap @vips{suffix}' for suffix, group in groups.items()
-    )
+    rules = [f'iifname != "{MESH_PEER}" accept']
+    for suffix, group in groups.items():
+        rules += _balance(suffix, group)
     table = Table(
         name=f"inet {MESH_TABLE}",
         owner="balancer",
         chains={
             # Ahead of the router's other NAT chains, which a translated packet then skips.
-            "prerouting": Chain("prerouting priority -101", rules, "nat"),
+            "prerouting": Chain("prerouting priority -101", tuple(rules), "nat"),
             "record": _record_use(of_ports=True),
         },
         sets=_sets(groups),

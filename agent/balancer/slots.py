@@ -1,10 +1,11 @@
 """Maintains the slots of one service. This module does no I/O.
 
-A change costs time for the targets that it affects, however many others the service has.
+Unless weights differ, a change moves only a few slots, however many the service has.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
@@ -12,14 +13,14 @@ T = TypeVar("T", bound=Hashable)
 
 
 class Share(NamedTuple):
-    """A backend's priority and number of slots."""
+    """A backend's priority and weight."""
 
     tier: int
     weight: int
 
 
 class SlotList(Generic[T]):
-    """A list in which each target of the lowest tier repeats by its weight.
+    """A list of the targets in the lowest tier.
 
     Several backends may have the same target. It then has their lowest tier and highest weight.
     """
@@ -29,7 +30,7 @@ class SlotList(Generic[T]):
         self._weights: dict[int, dict[T, int]] = {}  # The weights, by tier.
         self._changed: dict[T, None] = {}
         self._slots: list[T] = []
-        self._positions: dict[T, set[int]] = {}
+        self._positions: dict[T, int] = {}
         self._tier: int | None = None  # The tier of the targets in the list.
 
     @property
@@ -66,13 +67,11 @@ class SlotList(Generic[T]):
         gaps = []
         added = []
         for target in self._changed:
-            weight = weights.get(target, 0)
-            positions = self._positions.pop(target, set())
-            while len(positions) > weight:
-                gaps.append(positions.pop())
-            added += [target] * (weight - len(positions))
-            if weight:
-                self._positions[target] = positions
+            if target in weights:
+                if target not in self._positions:
+                    added.append(target)
+            elif target in self._positions:
+                gaps.append(self._positions.pop(target))
         self._changed.clear()
         # New targets fill the gaps first. Targets from the end of the list fill any that remain.
         gaps.sort(reverse=True)
@@ -81,10 +80,26 @@ class SlotList(Generic[T]):
         for gap in gaps:
             last = self._slots.pop()
             if gap < len(self._slots):
-                self._positions[last].remove(len(self._slots))
                 self._place(last, gap)
         return self._slots
 
     def _place(self, target: T, position: int) -> None:
         self._slots[position : position + 1] = [target]
-        self._positions[target].add(position)
+        self._positions[target] = position
+
+
+def interleave(targets: Sequence[T], weights: Mapping[T, int], limit: int) -> tuple[T, ...]:
+    """Repeat targets in proportion to their weights, each at even intervals, up to ``limit``."""
+    distinct = set(weights.values())
+    if len(distinct) <= 1:
+        return tuple(targets[:limit])
+    divisor = math.gcd(*distinct)
+    if sum(weights.values()) // divisor > limit:  # Coarser weights are better than unused targets.
+        halved = {target: (weight + 1) // 2 for target, weight in weights.items()}
+        return interleave(targets, halved, limit)
+    turns = []
+    for index, target in enumerate(targets):
+        count = weights[target] // divisor
+        phase = (index + 0.5) / len(targets)
+        turns += [((turn + phase) / count, index) for turn in range(count)]
+    return tuple(targets[index] for _, index in sorted(turns))

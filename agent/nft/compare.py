@@ -179,6 +179,8 @@ def _text(element: Any) -> str:
             return " . ".join(map(_text, parts))
         case {"goto": {"target": target}}:
             return f"goto {target}"
+        case {"jump": {"target": target}}:
+            return f"jump {target}"
         case {"elem": {"val": value}}:  # with a counter
             return _text(value)
         case str() if "::" in element or element.count(":") > 5:

@@ -53,7 +53,10 @@ _DATA_VERDICT = 2
 _VERDICT_CODE = 1
 _VERDICT_CHAIN = 2
 
-_VERDICTS: Final = {"goto": (-4).to_bytes(4, "big", signed=True)}
+_VERDICTS: Final = {
+    "jump": (-3).to_bytes(4, "big", signed=True),
+    "goto": (-4).to_bytes(4, "big", signed=True),
+}
 _FAMILIES: Final = {"inet": 1, "ip": 2, "netdev": 5, "ip6": 10}
 _PROTOCOLS: Final = {"tcp": 6, "udp": 17, "sctp": 132}
 _ENCODERS: Final[Mapping[str, Callable[[str], bytes]]] = {

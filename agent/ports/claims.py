@@ -18,6 +18,9 @@ from swarm.util.ip import IPNetwork
 MAX_HELD: Final = 1024
 """Maximum number of a service's ports that have sockets. Each usually takes three descriptors."""
 
+MAX_IN_TURN: Final = 128
+"""Maximum number of a service's ports that are balanced in turn. Each takes an nftables chain."""
+
 Prefixes: TypeAlias = tuple[IPNetwork, ...]
 
 
@@ -96,6 +99,7 @@ class Claim:
         prefixes: the ranges of host addresses on which it wants the port, or empty for all.
         is_current: false if only tasks of an earlier spec have the port.
         has_sockets: whether sockets keep other programs from binding the port.
+        in_turn: whether connections go to the tasks in turn, rather than at random.
         versions: the IP versions in which the router can reach its tasks.
         serving_versions: those in which a task accepts new connections.
     """
@@ -105,6 +109,7 @@ class Claim:
     is_current: bool = True
     has_allowlist: bool = False
     has_sockets: bool = True
+    in_turn: bool = True
     versions: set[int] = field(default_factory=set)
     serving_versions: set[int] = field(default_factory=set)
 
@@ -115,8 +120,8 @@ class Claim:
     def limit(self, backend: Backend) -> Backend:
         """Return a backend of this port. Beyond :data:`MAX_HELD` ports, it has only one slot."""
         if not self.has_sockets and (backend.sticky or backend.weight > 1):
-            return replace(backend, weight=1, has_buckets=False)
-        return backend
+            return replace(backend, weight=1, has_buckets=False, in_turn=False)
+        return backend if self.in_turn else replace(backend, in_turn=False)
 
 
 class MeshService(NamedTuple):
@@ -209,10 +214,9 @@ def _limit_reservations(claims: Mapping[Port, Claim]) -> None:
     total = 0
     for ports in sorted(consecutive(claims), key=len):
         total += len(ports)
-        if total <= MAX_HELD:
-            continue
         for port in ports:
-            claims[port].has_sockets = False
+            claims[port].has_sockets = total <= MAX_HELD
+            claims[port].in_turn = total <= MAX_IN_TURN
 
 
 @lru_cache(maxsize=256)

@@ -40,7 +40,7 @@ _BALANCING: Final = """table inet t {
   map slots { type ipv4_addr . mark : ipv4_addr . inet_service; }
   chain pick {
     type nat hook prerouting priority 0;
-    meta mark set numgen random mod 2
+    meta mark set numgen inc mod 2
     meta mark set jhash ip saddr mod 2
     fib daddr type local meta l4proto tcp dnat ip to ip daddr . meta mark map @slots
   }

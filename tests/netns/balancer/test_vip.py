@@ -31,23 +31,25 @@ def three(nodes: Nodes) -> tuple[Any, list[Any]]:
     return client, boxes
 
 
-def chi_square(counts: Counter[str], kinds: int) -> float:
-    expected = counts.total() / kinds
-    return sum((counts[each] - expected) ** 2 for each in counts) / expected
-
-
 @pytest.mark.parametrize(
     ("vip", "base"), [(VIP, "10.0.1."), pytest.param(VIP6, "fd00:1::", marks=pytest.mark.long)]
 )
-def test_connections_are_distributed_evenly_and_keep_the_clients_address(
+def test_connections_take_turns_and_keep_the_clients_address(
     nodes: Nodes, vip: str, base: str
 ) -> None:
     """By TCP on any port, by UDP, and by ICMP echo."""
     client, boxes = three(nodes)
     nodes.service(vip, *(f"{base}{last}" for last in (11, 12, 13)))
-    counts = Counter(client.call(service_traffic.ask_many, vip, 600))
-    assert set(counts) == set("abc")
-    assert chi_square(counts, 3) < 27.6, counts  # 2 degrees of freedom, p = 1e-6
+    order = client.call(service_traffic.ask_many, vip, 30)
+    assert sorted(order[:3]) == list("abc")
+    assert order == order[:3] * 10
+    others = [f"{base}{last}" for last in range(201, 213)]
+    answers = {other: [] for other in others}
+    for other in others:
+        nodes.service(other, *(f"{base}{last}" for last in (11, 12, 13)))
+    for other in others * 3:
+        answers[other] += client.call(service_traffic.ask_many, other, 1)
+    assert all(sorted(words) == list("abc") for words in answers.values()), answers
     assert {client.call(service_traffic.ask, vip)[1] for _ in range(12)} == {f"{base}2"}
     seen = {client.call(service_traffic.ask_udp, vip) for _ in range(20)}
     assert {text.split()[1] for text in seen} == {f"{base}2"}
@@ -89,10 +91,7 @@ def test_connections_follow_weights_and_tiers(nodes: Nodes) -> None:
     client, _ = three(nodes)
     nodes.service(VIP, "10.0.1.12", weight=3)
     nodes.service(VIP, "10.0.1.13", weight=1)
-    counts = Counter(client.call(service_traffic.ask_many, VIP, 1000))
-    assert set(counts) == {"b", "c"}
-    deviation = (counts["b"] - 750) ** 2 / 750 + (counts["c"] - 250) ** 2 / 250
-    assert deviation < 23.9, counts  # 1 degree of freedom, p = 1e-6
+    assert Counter(client.call(service_traffic.ask_many, VIP, 40)) == {"b": 30, "c": 10}
     nodes.service(VIP, "10.0.1.12", "10.0.1.13", tier=1)
     nodes.service(VIP, "10.0.1.11")
     assert set(client.call(service_traffic.ask_many, VIP, 30)) == {"a"}
@@ -199,7 +198,7 @@ EDITS = (
     "add element inet overswarm-services known4 { 10.0.1.99 }",
     "insert rule inet overswarm-services prerouting drop",
     "delete table inet overswarm-services",
-    "flush chain inet overswarm-services pick4-2",
+    "flush chain inet overswarm-services hash6-1021",
 )
 
 

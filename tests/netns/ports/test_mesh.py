@@ -45,7 +45,7 @@ def test_every_node_accepts_connections_and_keeps_the_clients_address(ingress: I
         ingress.record(node, address)
     for entry, source in (("198.51.100.1", CLIENT), ("203.0.113.1", "203.0.113.9")):
         answers = [ingress.client.call(service_traffic.ask, entry, 30080) for _ in range(24)]
-        assert {word for word, _ in answers} == {"a", "b"}, entry
+        assert "".join(word for word, _ in answers) in {"ab" * 12, "ba" * 12}, entry
         assert {seen for _, seen in answers} == {source}
         datagrams = Counter(
             ingress.client.call(service_traffic.ask_udp, entry, 30080) for _ in range(16)
@@ -73,7 +73,7 @@ def test_every_node_accepts_connections_by_ipv6(ingress: Ingress) -> None:
     for number in (1, 2):
         entry, source = f"2001:db8:{number}::1", f"2001:db8:{number}::9"
         answers = [ingress.client.call(service_traffic.ask, entry, 30080) for _ in range(24)]
-        assert {word for word, _ in answers} == {"a", "b"}, entry
+        assert "".join(word for word, _ in answers) in {"ab" * 12, "ba" * 12}, entry
         assert {seen for _, seen in answers} == {source}
         datagrams = Counter(
             ingress.client.call(service_traffic.ask_udp, entry, 30080) for _ in range(16)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import math
 from collections import Counter
 from dataclasses import replace
 
@@ -208,13 +209,36 @@ def test_only_the_lowest_tier_receives_connections_by_weight(
             if tier == best
         }
         slots = picks(table) or ()
-        assert {ip: slots.count(ip) for ip in set(slots)} == expected
+        divisor = math.gcd(*expected.values())
+        assert {ip: slots.count(ip) * divisor for ip in set(slots)} == expected
 
 
 def test_weights_are_limited() -> None:
     table = BackendTable()
     table.put("a", Backend(frontend=VIPS[0], target=IPS[0], weight=10**6), 0.0)
-    assert picks(table) == (IPS[0],) * MAX_WEIGHT
+    table.put("b", backend(ip=1), 0.0)
+    assert Counter(picks(table)) == {IPS[0]: MAX_WEIGHT, IPS[1]: 1}
+
+
+@pytest.mark.parametrize(
+    ("weights", "order"), [((5, 5, 5), "abc"), ((4, 3), "abaabab"), ((8, 4, 4), "abac")]
+)
+def test_weighted_backends_alternate(weights, order):
+    table = BackendTable()
+    for number, weight in enumerate(weights):
+        table.put(str(number), replace(backend(ip=number), weight=weight), 0.0)
+    assert "".join("abc"[IPS.index(ip)] for ip in picks(table)) == order
+
+
+def test_every_backend_keeps_a_slot_if_the_weights_need_too_many():
+    table = BackendTable()
+    for number in range(1000):
+        weight = MAX_WEIGHT if number % 2 else 1
+        table.put(
+            str(number), Backend(frontend=VIPS[0], target=IPS[0] + 256 + number, weight=weight), 0.0
+        )
+    assert len(picks(table)) <= MAX_SLOTS
+    assert len(set(picks(table))) == 1000
 
 
 def test_a_sticky_service_has_the_same_slots_on_every_node() -> None:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from ipaddress import ip_address
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.balancer.backends import Frontend, Slots
 from agent.balancer.planner import ServiceTable, Update
 from agent.balancer.rules import VIRTUAL_ADDRESSES
+from agent.balancer.turns import MAX_BATCH, MAX_SPARE
 from agent.nft.table import Elements, Table, change_commands
 from agent.nft.writer import TableWriter
 from swarm.util.ip import IPAddress
@@ -37,6 +40,8 @@ class FakeKernel:
     def __init__(self, elements: Elements | None = None) -> None:
         self.elements = {name: dict(found) for name, found in (elements or {}).items()}
         self.chains: set[str] = set()
+        self.rules: dict[str, str] = {}
+        self.counters: Counter[str] = Counter()
         self.commands = ""
         self.keeper = TableWriter(lambda _, step: step(self), use_netlink=False)
 
@@ -72,22 +77,32 @@ class FakeKernel:
                     self.elements[name].clear()
                 case "delete", "chain":
                     self.chains.remove(name)
+                    assert f"jump {rest[0]}'" not in str(self.elements), "the chain is in use"
                 case (_, "table") | ("flush", "chain"):
                     pass
                 case "add", "rule":
                     assert name in self.chains
+                    if "numgen" in line:
+                        self.rules[rest[0]], self.counters[rest[0]] = line, 0
                 case "add", "element":
                     for item in rest[1].strip("{} ").split(", "):
                         key, _, value = item.partition(" : ")
                         assert key not in self.elements[name], line
                         self.elements[name][key] = value
-                        for chain in re.findall(r"goto (\S+)", value):
+                        for chain in re.findall(r"jump (\S+)", value):
                             assert f"{family} {table} {chain}" in self.chains
                 case "delete", "element":
                     for key in rest[1].strip("{} ").split(", "):
                         del self.elements[name][key]
                 case _:
                     raise AssertionError(line)
+
+    def connect(self, vip: IPAddress) -> int:
+        """Return the slot that the next connection to a service with a counter gets."""
+        chain = self.elements[f"{TABLE} vips{vip.version}"][str(vip)].removeprefix("jump ")
+        size, first = re.search(r"inc mod (\d+)(?: offset (\d+))?", self.rules[chain]).groups("0")
+        self.counters[chain] += 1
+        return (self.counters[chain] - 1 + int(first)) % int(size)
 
     def slots(self, vip: IPAddress) -> Slots | None:
         """Return the slots that the rules use for a virtual address."""
@@ -99,7 +114,7 @@ class FakeKernel:
             assert str(vip) not in vips
             return None
         chain = vips.get(str(vip), "pick-0")
-        size = int(chain.rpartition("-")[2])
+        size = int(chain.split("-")[1])
         targets = tuple(ip_address(slots[f"{vip} . {number}"]) for number in range(size))
         assert len([key for key in slots if key.startswith(f"{vip} .")]) == size, "a slot is left"
         return Slots(targets, "hash" in chain)
@@ -113,9 +128,9 @@ history = st.lists(
 )
 
 
-@given(history)
+@given(history, st.booleans())
 def test_the_kernel_has_what_was_wanted_after_any_history(
-    changes: list[dict[IPAddress, tuple[list[int], bool] | None]],
+    changes: list[dict[IPAddress, tuple[list[int], bool] | None]], rejects: bool
 ) -> None:
     """Repeating a change does nothing, and the elements are the expected ones."""
     kernel, table = FakeKernel(), ServiceTable(VIRTUAL_ADDRESSES)
@@ -125,12 +140,47 @@ def test_the_kernel_has_what_was_wanted_after_any_history(
             vip: None if service is None else slots_of(vip, service[0], sticky=service[1])
             for vip, service in change.items()
         }
+        if rejects:
+            table.update({vip: slots_of(vip, [1, 2, 3]) for vip in VIPS}, {})
+            table.undo()
         expected.update(wanted)
         kernel.write(table.update(wanted, {}))
         assert {vip: kernel.slots(vip) for vip in VIPS} == {vip: expected.get(vip) for vip in VIPS}
         assert kernel.write(table.update(wanted, {})) == ""
         assert table.exists == any(each is not None for each in expected.values())
         assert table.exists == bool(kernel.elements)
+        counters = re.findall(r"jump (turn[\d-]+)", str(kernel.elements))
+        assert len(counters) == len(set(counters)), "services share a counter"
+
+
+def test_nodes_begin_with_different_backends():
+    first = Counter()
+    for seed in range(90):
+        kernel, table = FakeKernel(), ServiceTable(VIRTUAL_ADDRESSES, seed)
+        kernel.write(table.update({VIPS[0]: slots_of(VIPS[0], [1, 2, 3])}, {}))
+        first[kernel.connect(VIPS[0])] += 1
+    assert min(first[slot] for slot in range(3)) >= 20
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_frequent_changes_favour_no_backend_and_add_no_rules(count):
+    kernel, table = FakeKernel(), ServiceTable(VIRTUAL_ADDRESSES)
+    chosen = Counter()
+    for number in range(100):
+        for vip in VIPS[:count]:
+            commands = kernel.write(table.update({vip: slots_of(vip, [1, 2])}, {}))
+            chosen[vip, kernel.connect(vip)] += 1
+            commands += kernel.write(table.update({vip: slots_of(vip, [1, 2, 3])}, {}))
+            assert not number or "rule" not in commands
+    assert max(chosen.values()) <= 65
+
+
+def test_unused_chains_are_limited():
+    kernel, table = FakeKernel(), ServiceTable(VIRTUAL_ADDRESSES)
+    vips = [VIPS[0] + number for number in range(100)]
+    for size in range(2, 7):
+        kernel.write(table.update(dict.fromkeys(vips, slots_of(VIPS[0], list(range(size)))), {}))
+    assert sum("turn" in name for name in kernel.chains) <= len(vips) + MAX_SPARE + MAX_BATCH
 
 
 def test_a_table_with_unknown_contents_gets_only_the_given_services() -> None:

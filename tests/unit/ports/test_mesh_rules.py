@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
-from agent.balancer.backends import SILENT, PortTarget
+import pytest
+
+from agent.balancer.backends import SILENT, BackendTable, PortTarget
 from agent.endpoints import Endpoint
 from agent.gossip.records import EndpointRecord
 from agent.ports import mesh_rules
-from agent.ports.claims import MeshService, MeshTask
+from agent.ports.claims import MAX_IN_TURN, MeshService, MeshTask
 from agent.ports.mesh_rules import MeshNode
 from swarm.model import PortConfig, PortProtocol
 
@@ -43,6 +45,22 @@ def test_the_number_of_a_node_is_the_end_of_its_address_and_its_subnet() -> None
         "zones": dict.fromkeys(macs, "260"),
     }
     assert mesh_rules.egress_elements([node]) == {"macs": {f"{0x2010104}": macs[1]}}
+
+
+@pytest.mark.parametrize(("size", "in_turn"), [(MAX_IN_TURN - 1, MAX_IN_TURN), (MAX_IN_TURN, 1)])
+def test_a_large_range_is_balanced_at_random_but_not_a_single_port_beside_it(size, in_turn):
+    ports = (PORT, *(PortConfig(target_port=80, published_port=1000 + n) for n in range(size)))
+    records = [
+        EndpointRecord(name=name, endpoint_ip=str(IPS[name]), ingress_ports=ports) for name in "ab"
+    ]
+    service = MeshService(
+        "", [MeshTask(Endpoint(record=record, local=False), True) for record in records], {}
+    )
+    claims, table = service.claims(), BackendTable()
+    for task in service.tasks:
+        for port, (backend,) in service.backends_of(task).ports.items():
+            table.put(str(backend), claims[port].limit(backend), 0.0)
+    assert sum(table.slots(frontend).in_turn for frontend in table.frontends) == in_turn
 
 
 def test_engines_get_connections_at_the_published_port_and_we_at_the_target_port() -> None:
