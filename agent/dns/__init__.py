@@ -4,6 +4,7 @@
 - :mod:`agent.dns.redirect` opens the sockets in the container's network namespace.
   :mod:`agent.keeper` keeps them open for :mod:`agent.keeper_main` while the daemon restarts.
 - :mod:`agent.dns.server` answers from the name table, and forwards all other queries.
+- :mod:`agent.dns.answers` builds the local answers, and says which must yield to other servers.
 - :mod:`agent.dns.names` is the name table, and :mod:`agent.dns.records` fills it from endpoints.
 - :mod:`agent.dns.messages` parses queries and builds replies.
 - :mod:`agent.dns.prepared` caches local and forwarded replies in wire format.

@@ -16,7 +16,10 @@ class DirectServer(NamedTuple):
 class Bypass(NamedTuple):
     """Where a container's engine would forward a query, and which names it might answer itself.
 
+    Only a container that is on none of the engine's own networks has one.
+
     Attributes:
+        servers: empty if the engine has to forward the queries itself.
         engine_suffixes: domains in lower case with a leading dot. The engine might know these
             domains, their subdomains, and any name without a dot.
     """

@@ -25,12 +25,20 @@ Docker uses 600, so its clients keep the addresses of dead tasks.
 
 TASKS_PREFIX: Final = "tasks."
 
+ORDINARY, SLOT, IDLE = 0, 1, 2
+"""Ranks of things that share a name. The lowest wins, whatever the order of their networks.
+
+``ORDINARY`` is for containers, tasks, and services that have or should have tasks.
+"""
+
 Links = Mapping[tuple[str, str], str]
 """One container's private aliases: the name that each (network ID, alias) stands for."""
 
 NO_LINKS: Final[Links] = MappingProxyType({})
 
 _PORT_LABELS: Final = re.compile(r"_([^.]+)\._(tcp|udp|sctp)\.(.+)")
+_TASK_SUFFIX: Final = re.compile(r"\d+|[0-9a-z]{25}")
+"""The last label of a slot's name and of a task's name. No top-level domain looks like that."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +60,8 @@ class NameRecord:
             lead to it.
         silent: its node's agent does not respond. Its names count only while nothing else has them.
         unreachable: its node cannot be reached, so DNS round robin prefers other tasks.
+        idle: the service may be without tasks on purpose. While it is, everything else that has one
+            of its names takes precedence.
         ports: name, protocol and number of the ports that SRV records can be requested for.
         weight: the task's share of the connections.
     """
@@ -67,6 +77,7 @@ class NameRecord:
     starting: bool = False
     silent: bool = False
     unreachable: bool = False
+    idle: bool = False
     ports: tuple[tuple[str, str, int], ...] = ()
     weight: int = 1
 
@@ -90,6 +101,20 @@ class ServiceRecord(NamedTuple):
     port: int
     weight: int
     addresses: tuple[IPAddress, ...]
+
+
+class Match(NamedTuple):
+    """The addresses of a name on one network."""
+
+    rank: int
+    addresses: set[IPAddress]
+
+    def of_version(self, version: int) -> tuple[IPAddress, ...]:
+        """Return the addresses of one IP version, sorted."""
+        addresses = [ip for ip in self.addresses if ip.version == version]
+        if len(addresses) > 1:
+            addresses.sort(key=int)
+        return tuple(addresses)
 
 
 _Names = dict[str, Counter[tuple[str, IPAddress]]]
@@ -120,6 +145,11 @@ class _Network:
     """
     unreachable: _Names = field(default_factory=dict)
     """Round-robin names of tasks on unreachable nodes, which are the last resort."""
+    slots: _Names = field(default_factory=dict)
+    standby_slots: _Names = field(default_factory=dict)
+    """Slot names of the tasks that are in ``standby``."""
+    idle: dict[str, Counter[str]] = field(default_factory=dict)
+    """The ids of the idle services with each name."""
     members: dict[str, Counter[NameRecord]] = field(default_factory=dict)
     """The records of each service's tasks, by each of its names."""
     known: dict[str, Counter[str]] = field(default_factory=dict)
@@ -152,16 +182,19 @@ class _Network:
             services = []
         for name in services:
             yield self.known, name, service_id
+            if record.idle:
+                yield self.idle, name, service_id
         slot = record.slot
         slots = {f"{name}.{slot}" for name in services} if slot else set()
-        # With start-first, a slot has two tasks. Its name belongs to the one that serves.
         direct = self.standby if record.silent else self.direct
         tasks = self.standby if record.silent else self.tasks
         round_robin = self.unreachable if record.unreachable else tasks
         preferred = self.standby if record.disabled or record.starting else direct
+        # With start-first, a slot has two tasks. Its name belongs to the one that serves.
+        slot_index = self.standby_slots if preferred is self.standby else self.slots
         for address in record.addresses:
             for name in slots:
-                yield preferred, name, ("", address)
+                yield slot_index, name, ("", address)
         if not record.disabled:
             own = {fold(name) for name in (record.name, *record.task_aliases) if name} - slots
             for address in record.addresses:
@@ -180,15 +213,26 @@ class _Network:
             if service_id and record.service_name:
                 yield self.services, address, fold(record.service_name)
 
-    def lookup(self, name: str) -> set[IPAddress]:
+    def find(self, name: str) -> Match | None:
         direct = self.direct.get(name, ())
-        balanced = {service_id for service_id, _ in direct}
         addresses = {address for _, address in direct}
-        for service_id, address in self.tasks.get(name, ()):
-            if service_id not in balanced:
-                addresses.add(address)
-        fallback = self.standby.get(name) or self.unreachable.get(name) or ()
-        return addresses or {address for _, address in fallback}
+        if tasks := self.tasks.get(name):
+            balanced = {service_id for service_id, _ in direct}
+            addresses.update(ip for service_id, ip in tasks if service_id not in balanced)
+        if addresses:
+            return Match(ORDINARY, addresses)
+        standby = self.standby.get(name, ())
+        idle = self.idle.get(name, ())
+        expected = [entry for entry in standby if entry[0] not in idle] if idle else standby
+        if entries := expected or self.unreachable.get(name):
+            rank = ORDINARY
+        elif entries := self.slots.get(name) or self.standby_slots.get(name):
+            rank = SLOT
+        elif standby:
+            return Match(IDLE, {address for _, address in standby})
+        else:
+            return None
+        return Match(rank, {address for _, address in entries})
 
 
 class NameTable:
@@ -232,24 +276,51 @@ class NameTable:
     def lookup(
         self, networks: Sequence[str], name: str, family: Family, links: Links = NO_LINKS
     ) -> tuple[IPAddress, ...] | None:
-        """Resolve a name for a container; return its addresses sorted, or None if it is unknown.
+        """Return the sorted addresses that :meth:`find` finds, or None for an unknown name."""
+        match = self.find(networks, name, links)
+        return None if match is None else match.of_version(4 if family == "A" else 6)
+
+    def find(self, networks: Sequence[str], name: str, links: Links = NO_LINKS) -> Match | None:
+        """Resolve a name for a container, or return None if it is unknown.
 
         The whole name is tried on all networks first, then as ``NAME.NETWORK``. Only the first
-        network that knows the name answers. As in Docker, a link precedes all other names, and
-        hides its alias on its own network.
+        match of the best rank counts. As in Docker, a link precedes all other names, and hides its
+        alias on its own network.
 
         Args:
             networks: the ids of the container's networks, in its order of preference.
             name: the name; case and a final dot do not matter.
-            family: ``"A"`` or ``"AAAA"``.
             links: the container's links, in lower case.
         """
-        candidates = self._candidates(networks, fold(name))
+        name = fold(name)
+        candidates = self._candidates(networks, name)
+        best = None
         for network, label in _follow_links(candidates, links) if links else candidates:
-            if addresses := network.lookup(label):
-                version = 4 if family == "A" else 6
-                return tuple(sorted((ip for ip in addresses if ip.version == version), key=int))
-        return None
+            match = network.find(label)
+            if match is None:
+                continue
+            if match.rank == ORDINARY or ((network.id, name) in links and match.rank == SLOT):
+                return match
+            if best is None or match.rank < best.rank:
+                best = match
+        return best
+
+    def may_be_public(self, networks: Sequence[str], name: str, links: Links = NO_LINKS) -> bool:
+        """Return whether a name of the cluster may exist outside too, as ``shop.example`` may.
+
+        ``NAME.NETWORK`` does not count as such a name.
+        """
+        name = fold(name)
+        if labels := _PORT_LABELS.fullmatch(name):
+            name = labels[3]
+        if is_label(name) or _TASK_SUFFIX.fullmatch(name.rpartition(".")[2]):
+            return False
+        for network, label in self._candidates(networks, name):
+            if label != name:
+                return False
+            if name in network.known or (network.id, name) in links or network.find(name):
+                break
+        return True
 
     def names_a_service(self, networks: Sequence[str], name: str) -> bool:
         """Return whether a name is ``[tasks.]SERVICE[.SLOT].NETWORK`` for an existing service.
@@ -290,8 +361,9 @@ class NameTable:
                 records = []
                 for (own, port), weight in sorted(targets.items()):
                     target = f"{own}.{network.domain}" if network.domain else own
-                    addresses = sorted(network.lookup(own), key=lambda ip: (ip.version, ip))
-                    records.append(ServiceRecord(target, port, weight, tuple(addresses)))
+                    match = network.find(own)
+                    addresses = match.of_version(4) + match.of_version(6) if match else ()
+                    records.append(ServiceRecord(target, port, weight, addresses))
                 return records
         return None
 
@@ -342,6 +414,15 @@ def _port_of(record: NameRecord, name: str, protocol: str) -> int | None:
         if port_name == name and port_protocol == protocol:
             return number
     return None
+
+
+def is_label(name: str) -> bool:
+    """Return whether a name can only mean a container, a service or a slot.
+
+    No top-level domain is a number.
+    """
+    first, dot, rest = name.removeprefix(TASKS_PREFIX).partition(".")
+    return bool(name) and (not dot or (is_slot(rest) and not first.isdecimal()))
 
 
 def is_slot(label: str) -> bool:

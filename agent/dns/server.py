@@ -5,24 +5,20 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from ipaddress import ip_address
 from random import Random
 from typing import Final
 
-import dns.exception
 import dns.rcode
-import dns.rdataclass
-import dns.rdatatype
-import dns.reversename
 
 from agent.dns import messages, relay
+from agent.dns.answers import LocalAnswer, Precedence, answer, overrides
 from agent.dns.bypass import Bypass
 from agent.dns.forwarder import Forwarder
 from agent.dns.messages import MAX_MESSAGE, Answer, Query
-from agent.dns.names import NO_LINKS, TASKS_PREFIX, Family, Links, NameTable, is_slot
+from agent.dns.names import NO_LINKS, Links, NameTable, is_label
 from agent.dns.prepared import Prepared, PreparedReplies
 from agent.dns.quota import OverloadedError, Quota
 from agent.dns.transport import SocketPool, Upstream
@@ -150,11 +146,14 @@ class Server:
 
     def _upstreams_for(self, query: Query) -> tuple[Upstream, ...]:
         """Choose a query's servers. No query waits for the engine's API to provide the bypass."""
-        if self._bypass and self._bypass.applies_to(query.name) and not _is_label(query):
-            return self._direct
+        if self._bypass and self._bypass.applies_to(query.name) and not is_label(query.name):
+            return self._direct or self._upstreams
+        self._start_bypass_lookup()
+        return self._upstreams
+
+    def _start_bypass_lookup(self) -> None:
         if self._engine and self._bypass_lookup is None:
             self._bypass_lookup = self._group.create_task(self._load_bypass(self._engine.netns))
-        return self._upstreams
 
     async def _load_bypass(self, netns: str) -> None:
         if self._find_bypass is not None:
@@ -287,39 +286,72 @@ class Server:
             MAX_MESSAGE if tcp else query.udp_limit,
             links=self._links,
             forward_labels=self._forwards_labels,
-            prepare=partial(self._prepared.put, query, tcp=tcp),
         )
-        if local is not None:
-            reply(local)
+        if local is not None and self._is_final(local):
+            if local.records is not None:
+                self._prepared.put(query, local.reply, local.records, tcp=tcp)
+            reply(local.reply)
             return MAX_BATCH
+        if local is not None and local.precedence is not Precedence.WITHOUT_UPSTREAM:
+            self._start_forwarding(query, reply, local, tcp=tcp)
+            return MAX_BATCH
+        self._prepared.put(query, None, tcp=tcp)
         cost = self._start_forwarding(query, reply, tcp=tcp)
         return MAX_BATCH if query.is_parsed else cost
 
-    def _start_forwarding(self, query: Query, reply: Reply, *, tcp: bool) -> int:
-        """Forward a query in the background, and return the share of :data:`MAX_BATCH` used."""
+    def _is_final(self, local: LocalAnswer) -> bool:
+        """Return whether none of the container's other name servers can have a better answer."""
+        if local.precedence is None:
+            return True
+        if local.precedence is Precedence.AFTER_ENGINE:
+            return self._engine is None or self._bypass is not None
+        return not self._upstreams
+
+    def _start_forwarding(
+        self, query: Query, reply: Reply, local: LocalAnswer | None = None, *, tcp: bool
+    ) -> int:
+        """Forward a query in the background, and return the share of :data:`MAX_BATCH` used.
+
+        The ``local`` answer is sent unless the other servers have a better one.
+        """
         limit = MAX_MESSAGE if tcp else query.udp_limit
         if not self._upstreams:
             reply(messages.reply_code(query, dns.rcode.SERVFAIL, limit))
             return MAX_BATCH  # building a reply with dnspython is expensive
         known = self._prepared.get(query.data, tcp=tcp)
-        task = self._group.create_task(self._forward(query, known, reply, limit, tcp=tcp))
+        task = self._group.create_task(self._forward(query, known, local, reply, tcp=tcp))
         self._forwarded.add(task)
         task.add_done_callback(self._forwarded.discard)
         # Beyond the quota, a refusal may have to be built, which is expensive.
         return FORWARD_COST if len(self._forwarded) <= MAX_FORWARDED else MAX_BATCH
 
     async def _forward(
-        self, query: Query, known: Prepared | None, reply: Reply, limit: int, *, tcp: bool
+        self,
+        query: Query,
+        known: Prepared | None,
+        local: LocalAnswer | None,
+        reply: Reply,
+        *,
+        tcp: bool,
     ) -> None:
+        limit = MAX_MESSAGE if tcp else query.udp_limit
+        if local is not None and local.precedence is Precedence.AFTER_ENGINE:
+            # The engine would pass the name on to outside servers, so ask it only if necessary.
+            self._start_bypass_lookup()
+            if self._bypass_lookup is not None:
+                await asyncio.wait([self._bypass_lookup], timeout=LABEL_SECONDS)
+            if self._is_final(local):
+                reply(local.reply)
+                return
         try:
             message = await self._resolve(query, known, limit, tcp=tcp)
         except OverloadedError:
-            reply(messages.reply_code(query, dns.rcode.REFUSED, limit))
-            return
+            message = messages.reply_code(query, dns.rcode.REFUSED, limit)
         except UnavailableError:
-            code = dns.rcode.NXDOMAIN if _is_label(query) else dns.rcode.SERVFAIL
-            reply(messages.reply_code(query, code, limit))
-            return
+            code = dns.rcode.NXDOMAIN if is_label(query.name) else dns.rcode.SERVFAIL
+            message = messages.reply_code(query, code, limit)
+        if local is not None and not overrides(query, message):
+            message = local.reply
         reply(relay.truncate(message, query, limit))
 
     async def _resolve(
@@ -331,7 +363,7 @@ class Server:
             if known and self._is_fresh(known):
                 message = known.reply(query.data, self._rng)
             else:
-                seconds = LABEL_SECONDS if _is_label(query) else None
+                seconds = LABEL_SECONDS if is_label(query.name) else None
                 upstreams = self._upstreams_for(query)
                 of_engine = self._engine in upstreams
                 message = await self._forwarder.ask(
@@ -354,78 +386,3 @@ def _send(udp: socket.socket, client: tuple[str, int], message: bytes) -> None:
             udp.sendto(message, client)
     except OSError:
         pass  # no room in the socket: the client will ask again
-
-
-def answer(
-    query: Query,
-    names: NameTable,
-    networks: Sequence[str],
-    rng: Random,
-    limit: int,
-    *,
-    links: Links = NO_LINKS,
-    forward_labels: bool = False,
-    prepare: Callable[[bytes | None, Sequence[bytes]], object] = lambda _reply, _records: None,
-) -> bytes | None:
-    """Answer a query from the name table, or return None if it is to be forwarded.
-
-    A known name is never forwarded, whatever the record type. Neither is a network-qualified name
-    of a service's missing tasks. An unknown single-label name can only refer to a container, so it
-    is only forwarded with ``forward_labels``, when an engine has additional containers.
-
-    The reply has at most ``limit`` bytes. ``prepare`` is called with the result and its address
-    records for caching. SRV replies are not cached, because their order affects the rest.
-    """
-    kind, rdclass = query.type_and_class
-    records = []
-    if rdclass != dns.rdataclass.IN:
-        return messages.reply_code(query, dns.rcode.REFUSED, limit)
-    if kind == dns.rdatatype.SRV:
-        services = names.service_records(networks, query.name)
-        if services:
-            rng.shuffle(services)
-            return messages.reply_services(query, services, names.ttl, limit)
-    family: Family = "A" if kind == dns.rdatatype.A else "AAAA"
-    addresses = names.lookup(networks, query.name, family, links)
-    reply: bytes | None
-    if addresses and kind in {dns.rdatatype.A, dns.rdatatype.AAAA}:
-        records = messages.address_records(query, addresses, names.ttl)
-        shuffled = records.copy()
-        rng.shuffle(shuffled)
-        reply = messages.reply_addresses(query, shuffled, limit)
-    elif addresses is not None:
-        reply = messages.reply_code(query, dns.rcode.NOERROR, limit)
-    else:
-        reply = _without_addresses(query, names, networks, limit, forward_labels=forward_labels)
-    prepare(reply, records)
-    return reply
-
-
-def _without_addresses(
-    query: Query, names: NameTable, networks: Sequence[str], limit: int, *, forward_labels: bool
-) -> bytes | None:
-    kind, _ = query.type_and_class
-    if kind == dns.rdatatype.PTR:
-        try:
-            address = ip_address(dns.reversename.to_address(query.question.name))
-        except (dns.exception.DNSException, ValueError):
-            pass  # It is not a reverse lookup, so treat it as an ordinary name.
-        else:
-            target = names.reverse(networks, address)
-            if target is None:
-                return None
-            return messages.reply_pointer(query, target, names.ttl, limit)
-    if query.name[:1] == "_" and names.service_records(networks, query.name):
-        return messages.reply_code(query, dns.rcode.NOERROR, limit)
-    if (_is_label(query) and not forward_labels) or names.names_a_service(networks, query.name):
-        return messages.reply_code(query, dns.rcode.NXDOMAIN, limit)
-    return None
-
-
-def _is_label(query: Query) -> bool:
-    """Return whether a name can only mean a container, a service or a slot.
-
-    No top-level domain is a number.
-    """
-    name, dot, rest = query.name.removeprefix(TASKS_PREFIX).partition(".")
-    return bool(query.name) and (not dot or (is_slot(rest) and not name.isdecimal()))

@@ -39,13 +39,13 @@ async def find_bypass(docker: Docker, container_id: str) -> Bypass | None:
         if any(network["Driver"] != NAME for network in networks):
             return None  # Containers on Docker's own networks can have any name as an alias.
         if all(network["Internal"] for network in networks):
-            return None
+            return Bypass((), ())
         configured = container["HostConfig"]["Dns"]
         inherited: Sequence[str] = ()
         if not configured:
             configured, inherited = await on_disk(_default_servers, docker.path)
         servers = direct_servers(configured, inherited, docker.version.api)
-        return Bypass(servers, _engine_suffixes(container)) if servers else None
+        return Bypass(servers, _engine_suffixes(container))
     except (SwarmError, OSError, LookupError, TypeError, ValueError, AttributeError) as error:
         log.info("dns.bypass.unavailable", container=container_id, reason=str(error))
         return None

@@ -143,5 +143,6 @@ def put(names: NameTable, service: pb.ServiceName) -> None:
             virtual_ips=virtual_ips,
             aliases=tuple(service.aliases),
             disabled=True,  # A container or running service of this name takes precedence.
+            idle=service.idle,
         )
         names.put(service.network_id, key, record)

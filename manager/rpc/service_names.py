@@ -12,7 +12,7 @@ from manager.rpc.requests import StoreClient
 from manager.store import TableId, View
 from swarm.api.overswarm.v1 import networks_pb2 as pb
 from swarm.errors import StaleError, UnavailableError
-from swarm.model import Network, Service
+from swarm.model import Network, Service, ServiceSpec
 
 
 class ServiceNames:
@@ -58,7 +58,10 @@ def service_name(service: Service, network: Network) -> pb.ServiceName:
     if not attached and all(vip.network_id != network.id for vip in virtual_ips):
         return pb.ServiceName()
     message = pb.ServiceName(
-        network_id=network.id, service_id=service.id, name=service.spec.annotations.name
+        network_id=network.id,
+        service_id=service.id,
+        name=service.spec.annotations.name,
+        idle=_may_be_idle(service.spec),
     )
     for config in configs:
         if config.target in targets:
@@ -68,6 +71,13 @@ def service_name(service: Service, network: Network) -> pb.ServiceName:
             address, _, _ = vip.addr.partition("/")
             message.virtual_ips.append(address)
     return message
+
+
+def _may_be_idle(spec: ServiceSpec) -> bool:
+    """Return whether a service may be without tasks on purpose, rather than restarting."""
+    if spec.replicated is not None:
+        return not spec.replicated.replicas
+    return spec.replicated_job is not None or spec.global_job is not None
 
 
 def _current_names(view: View, networks: Mapping[str, Network]) -> Iterable[pb.ServiceName]:

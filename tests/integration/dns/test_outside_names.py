@@ -188,6 +188,30 @@ async def test_a_change_outdates_cached_and_pending_answers(change, is_late):
             await outdated
 
 
+@pytest.mark.parametrize("rcode", [dns.rcode.NOERROR, dns.rcode.NXDOMAIN, dns.rcode.SERVFAIL])
+async def test_an_idle_service_has_a_domain_name_only_while_no_outside_server_does(rcode):
+    vips = (ip_address("10.0.0.9"),)
+    service = NameRecord(
+        name="",
+        addresses=(),
+        service_name="shop",
+        service_id="s",
+        virtual_ips=vips,
+        aliases=("example.org",),
+        disabled=True,
+        idle=True,
+    )
+    async with node_with(ADDRESS) as node:
+        node.names.put("n1", "s", service)
+        container = node.container()
+        assert (str((await ask(container, "shop")).answer[0][0]), node.asked) == ("10.0.0.9", 0)
+        for _ in range(2):
+            assert str((await ask(container)).answer[0][0]) == "192.0.2.1"
+        node.records, node.rcode = (), rcode
+        for _ in range(2):
+            assert str((await ask(container)).answer[0][0]) == "10.0.0.9"
+
+
 async def test_a_burst_beyond_dockers_limit_is_answered():
     allow_many()
     async with node_with() as node:

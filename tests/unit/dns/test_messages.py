@@ -19,8 +19,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from agent.dns import messages
+from agent.dns.answers import answer
 from agent.dns.names import NameRecord, NameTable
-from agent.dns.server import answer
 from swarm.errors import WireError
 
 NETWORKS = ("n1",)
@@ -49,9 +49,10 @@ def ask(
     message = dns.message.make_query(name, kind, use_edns=edns, payload=1232)
     query = messages.parse_query_untrusted(message.to_wire())
     limit = messages.MAX_MESSAGE if tcp else query.udp_limit
-    data = answer(query, table, NETWORKS, Random(1), limit)
-    if data is None:
+    local = answer(query, table, NETWORKS, Random(1), limit)
+    if local is None:
         return None
+    data = local.reply
     assert len(data) <= limit
     reply = dns.message.from_wire(data)
     assert message.is_response(reply)
@@ -137,7 +138,7 @@ def test_address_records_are_written_as_dnspython_does(name: str, kind: str, edn
     table.put("n1", "e1", NameRecord(name="db", addresses=both))
     message = dns.message.make_query(name, kind, use_edns=edns)
     query = messages.parse_query_untrusted(message.to_wire())
-    data = answer(query, table, NETWORKS, Random(1), 512)
+    data = answer(query, table, NETWORKS, Random(1), 512).reply
     expected = dns.message.make_response(message, recursion_available=True, our_payload=4096)
     expected.flags |= dns.flags.AA
     text = "10.0.0.1" if kind == "A" else "fd00::1"
@@ -157,7 +158,7 @@ def test_other_classes_are_refused() -> None:
     query = messages.parse_query_untrusted(
         dns.message.make_query("version.bind", "TXT", "CH").to_wire()
     )
-    reply = dns.message.from_wire(answer(query, TABLE, NETWORKS, Random(1), 512) or b"")
+    reply = dns.message.from_wire(answer(query, TABLE, NETWORKS, Random(1), 512).reply)
     assert reply.rcode() == dns.rcode.REFUSED
 
 
@@ -228,10 +229,10 @@ def check(data: bytes) -> None:
             dns.message.from_wire(error.reply)  # must be a valid message
         return
     for limit in (query.udp_limit, messages.MAX_MESSAGE):
-        reply = answer(query, TABLE, NETWORKS, Random(1), limit)
-        if reply is not None:
-            assert len(reply) <= limit
-            dns.message.from_wire(reply)
+        local = answer(query, TABLE, NETWORKS, Random(1), limit)
+        if local is not None:
+            assert len(local.reply) <= limit
+            dns.message.from_wire(local.reply)
 
 
 @given(st.binary(max_size=100))

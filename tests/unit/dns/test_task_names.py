@@ -12,9 +12,9 @@ import dns.rcode
 import pytest
 
 from agent.dns import messages
+from agent.dns.answers import answer
 from agent.dns.names import NameTable
 from agent.dns.records import name_record
-from agent.dns.server import answer
 from agent.gossip.records import EndpointRecord, decode_endpoint_untrusted
 from agent.networks import Attachment, ServiceConfig, Stage, service_names
 from agent.networks.records import endpoint_records
@@ -53,7 +53,8 @@ def add(table, slot, number, **changes):
 
 def ask(table, name, kind="A", limit=4096):
     query = messages.parse_query_untrusted(dns.message.make_query(name, kind).to_wire())
-    data = answer(query, table, ("n",), Random(1), limit)
+    local = answer(query, table, ("n",), Random(1), limit)
+    data = local and local.reply
     assert len(data or b"") <= limit
     return data and dns.message.from_wire(data)
 
