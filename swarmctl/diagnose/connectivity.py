@@ -9,9 +9,10 @@ from enum import StrEnum
 from typing import Final
 
 from swarm.client import Client
+from swarm.contract import GOSSIP_PORT
 from swarm.errors import PreconditionError, SwarmError
-from swarm.model import NodeAvailability, NodeState
-from swarm.net.sockets import split_target
+from swarm.model import Node, NodeAvailability, NodeState
+from swarm.net.sockets import join_address, split_target
 from swarm.reports.facts import (
     ConnectQuestion,
     EndpointFacts,
@@ -122,7 +123,7 @@ def check_connectivity(
     Args:
         client: a client of the daemon on a manager.
         outbound: a ``host:port`` outside the overlay that containers must reach. The default is a
-            manager's address.
+            port of another node.
         progress: called with a description before each step.
         warn: called if the trace or the cleanup fails.
     """
@@ -139,7 +140,7 @@ def check_connectivity(
             if node_id not in containers.endpoints:
                 reason = containers.errors.get(node_id, "its container was not found")
                 broken[nodes.name(node_id)] = reason
-        cases = list(_cases(nodes, containers, outbound or _manager(client)))
+        cases = list(_cases(nodes, containers, outbound))
         results = _run(nodes, cases, progress)
         encryption = tuple(_check_encryption(nodes, containers))
         try:
@@ -157,11 +158,16 @@ def check_connectivity(
     )
 
 
-def _manager(client: Client) -> str:
-    """Return the address of a manager, on another host if possible."""
-    info = client.info()
-    remote = [peer.addr for peer in info.managers if peer.node_id != info.node_id]
-    return max(remote or [peer.addr for peer in info.managers])
+def outbound_target(nodes: Iterable[Node], source: str) -> str:
+    """Return a ``host:port`` that the node ``source`` must be able to reach, or "" if it is alone.
+
+    Its own ports will not do: its firewall sees a container's address there, not that of a node.
+    """
+    others = [node for node in nodes if node.id != source and node.status.state is NodeState.READY]
+    for node in others:
+        if node.manager_status is not None:
+            return node.manager_status.addr
+    return join_address(others[0].status.addr, GOSSIP_PORT) if others else ""
 
 
 def _choose(nodes: Nodes) -> tuple[dict[str, str], dict[str, str], list[str]]:
@@ -188,13 +194,12 @@ def _choose(nodes: Nodes) -> tuple[dict[str, str], dict[str, str], list[str]]:
 def _cases(nodes: Nodes, containers: Workload, outbound: str) -> Iterator[_Case]:
     """Yield all tests."""
     addresses = {node.id: node.status.addr for node in nodes.all}
-    host, port = split_target(outbound)
     for source, endpoint in containers.endpoints.items():
         name = nodes.name(source)
-        single = (
-            (Kind.SERVICE, Target(protocol="tcp", host=containers.service, port=echo.PORT)),
-            (Kind.OUTBOUND, Target(protocol="tcp", host=host, port=port)),
-        )
+        single = [(Kind.SERVICE, Target(protocol="tcp", host=containers.service, port=echo.PORT))]
+        if outside := outbound or outbound_target(nodes.all, source):
+            host, port = split_target(outside)
+            single.append((Kind.OUTBOUND, Target(protocol="tcp", host=host, port=port)))
         for test, target in single:
             result = Result(source=name, target="", test=test)
             yield _Case(

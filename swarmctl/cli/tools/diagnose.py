@@ -66,7 +66,7 @@ def trace(client: Client, source: str, target: str, port: int, form: str) -> int
 
 @click.command()
 @option(
-    "--outbound", "Address outside the overlay to test (default: a manager)", metavar="HOST:PORT"
+    "--outbound", "Address outside the overlay to test (default: another node)", metavar="HOST:PORT"
 )
 @_FORMAT
 @pass_client

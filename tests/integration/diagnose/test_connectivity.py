@@ -10,10 +10,22 @@ from pathlib import Path
 import pytest
 from support.harness.ports import free_port
 
+from swarm.model import ManagerStatus, Node, NodeState, NodeStatus
 from swarmctl.diagnose import echo
-from swarmctl.diagnose.connectivity import Connectivity, Kind, Result
+from swarmctl.diagnose.connectivity import Connectivity, Kind, Result, outbound_target
 from swarmctl.diagnose.output import print_connectivity
 from swarmctl.lab.processes import wait_until
+
+
+def test_outbound_access_is_tested_against_another_node():
+    def node(name, address, state=NodeState.READY, **more):
+        return Node(id=name, status=NodeStatus(state=state, addr=address), **more)
+
+    manager = node("m1", "192.0.2.1", manager_status=ManagerStatus(addr="192.0.2.1:2377"))
+    nodes = [node("w1", "192.0.2.2", NodeState.DOWN), manager, node("w2", "2001:db8::3")]
+    assert outbound_target(nodes, "w2") == "192.0.2.1:2377"
+    assert outbound_target(nodes, "m1") == "[2001:db8::3]:7946"
+    assert outbound_target(nodes[:2], "m1") == ""
 
 
 def test_the_matrix(capsys: pytest.CaptureFixture[str]) -> None:
