@@ -109,7 +109,7 @@ def test_routing_rules_of_other_programs_do_not_cut_the_mesh(nodes, egress_hook)
     """A VPN claims all but the host's own links, and another program every marked packet."""
     ingress = Ingress(nodes, egress_hook=egress_hook)
     ingress.task(nodes.two, TASK, "task")
-    ingress.record(nodes.two, TASK, balancing=Balancing(weight=4))  # slots above 0
+    ingress.record(nodes.two, TASK, balancing=Balancing(sticky=True))  # slots above 0
     for node in (nodes.one, nodes.two):
         node.sh(
             "for ip in 'ip -4' 'ip -6'; do $ip route add blackhole default table 52;"

@@ -79,7 +79,7 @@ async def test_one_rejected_service_does_not_block_the_others(
         while dataplane.vips != good:  # noqa: ASYNC110  # the balancer has no signal for it
             await asyncio.sleep(0)
     written = "\n".join(dataplane.accepted)
-    assert all(f"{vip} : goto" in written for vip in good)
+    assert all(f"{vip} : jump" in written for vip in good)
     running.cancel()
     with suppress(asyncio.CancelledError):
         await running
