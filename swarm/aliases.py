@@ -44,6 +44,7 @@ MOVED = {
     "agent.runtime.shims": "agent.runtime.compat_shims",
     "agent.stop_limit": "agent.lifecycle.stop_limit",
     "agent.supervision": "agent.lifecycle.supervision",
+    "agent.tasks.health": "agent.engines.health",
     "manager.cluster.client_lists": "manager.cluster.allowlists",
     "manager.cluster.stored_labels": "manager.cluster.compat_labels",
     "manager.process.garbage": "manager.process.gc_tuning",

@@ -228,7 +228,7 @@ class Answers:
         self._member.networks()  # raises unless this node is in a cluster and ready
         running = self._member.running
         if running is None or running.flows is None:
-            raise PreconditionError("this node's networks are not ready")
+            raise PreconditionError("this node is still reading its flows from the state directory")
         return running.flows
 
     async def _connect(self, question: ConnectQuestion) -> tuple[ConnectionFacts, ...]:

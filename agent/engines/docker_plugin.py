@@ -16,7 +16,6 @@ from agent.dns.service import DnsService
 from agent.engines import plugin, resolver
 from agent.engines.docker import Docker
 from agent.engines.driver import Driver, check_docker_labels
-from agent.engines.ended_containers import hide_ended_containers
 from agent.engines.host import CONNECTED, HostEngine
 from agent.engines.lan_containers import LanContainers
 from agent.engines.networks import EngineNetworks
@@ -109,7 +108,6 @@ class DockerPlugin:
             group.create_task(self.networks.run(in_use))
             lans = LanContainers(self._engine, self._docker, self.networks, networks, session)
             group.create_task(lans.run())
-            group.create_task(hide_ended_containers(self._engine, networks))
             group.create_task(self._offer_dns_bypass(networks.dns))
             group.create_task(
                 after_outages(

@@ -21,6 +21,7 @@ import structlog
 from agent.engines.detect import DOCKER, PODMAN, Event, find_engine
 from agent.engines.parts import ENGINE_PARTS, EngineParts
 from agent.lifecycle.supervision import first_of
+from agent.runtime.watcher import ContainerWatcher
 from agent.watched import Watched, next_poll
 from swarm.contract import ENGINE_PROBLEM_PREFIX
 from swarm.errors import SwarmError, UnavailableError
@@ -94,12 +95,14 @@ class HostEngine:
     Attributes:
         chosen: the daemon's option ``--engine``; None to look for a socket.
         parts: the calls that reach the engine and its containers.
+        watcher: knows whether containers run, even while the engine is down.
         last: the adapter of the most recently connected engine, if any.
     """
 
     def __init__(self, chosen: Path | None, parts: EngineParts = ENGINE_PARTS) -> None:
         self.chosen = chosen
         self.parts = parts
+        self.watcher = ContainerWatcher(self, parts.processes, parts.find_empty)
         self.state = Watched(EngineState(phase=Phase.CONNECTING))
         self.last: Adapter | None = None
         self._dockers: dict[Path, Docker] = {}
@@ -146,6 +149,10 @@ class HostEngine:
         await self.state.until(lambda: self.is_up)
         return await self.require()
 
+    async def down(self) -> None:
+        """Wait until the engine is missing or down."""
+        await self.state.until(lambda: not self.can_run)
+
     async def require(self) -> Adapter:
         """Return the engine's adapter. Raise UnavailableError if the engine is missing or down."""
         await self.state.until(lambda: self.state.value.phase is not Phase.CONNECTING)
@@ -156,6 +163,15 @@ class HostEngine:
     async def call(self, method: str, path: str, body: object = None, **options: Any) -> Any:
         """Send an Engine API request. Raise UnavailableError or EngineError if it fails."""
         return await (await self.require()).api.call(method, path, body, **options)
+
+    async def is_unhealthy(self, container_id: str) -> bool | None:
+        """Return whether a container's health check has failed, or None if it has no check."""
+        description = await self.call("GET", f"/containers/{container_id}/json")
+        # Imported lazily, so that hosts without an engine never load the HTTP library.
+        from agent.engines.health import Health
+
+        health = Health(description)
+        return health.has_failed if health.command else None
 
     async def docker(self, path: Path) -> Docker:
         """Return the Docker client for a socket path, without contacting the engine.

@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from agent.engines import links, plugin
+from agent.linux.empty_namespaces import empty_namespaces
 from agent.linux.init_process import InitProcess
+from agent.runtime.watcher import NamespaceCheck
 from swarm.linux import peers
 
 if TYPE_CHECKING:
@@ -39,6 +41,7 @@ class EngineParts:
     ] = plugin.serve
     await_link: Callable[[str, str], Awaitable[str]] = links.await_link
     processes: type[InitProcess] = InitProcess
+    find_empty: NamespaceCheck = empty_namespaces
 
 
 ENGINE_PARTS: Final = EngineParts()

@@ -21,7 +21,6 @@ from agent.member.manager import ManagerProcess
 from agent.member.manager_client import ManagerClient
 from agent.member.restart import host_stays_up
 from agent.member.restored_manager import RestoreWatcher
-from agent.networks import NetworkService
 from agent.tasks.runner import TaskRunner
 from swarm.identity.certs import Credentials
 from swarm.net.dialer import TlsDialer
@@ -43,7 +42,6 @@ class MemberParts:
     gossip: type[Gossip] = Gossip
     order_listener: Callable[[Path], OrderListener] = OrderListener
     dataplane: type[Dataplane] = Dataplane
-    networks: type[NetworkService] = NetworkService
     flows: type[FlowRecorder] = FlowRecorder
     engine: Callable[[Path | None], HostEngine] = HostEngine
     plugins: type[Plugins] = Plugins

@@ -25,7 +25,7 @@ from agent.gossip import Gossip
 from agent.images.fetcher import ImageFetcher
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
-from agent.lifecycle.supervision import supervise
+from agent.lifecycle.supervision import first_of, supervise
 from agent.linux import privileges
 from agent.member.certificate import expiry_problem, is_manager
 from agent.member.describe import describe
@@ -39,6 +39,7 @@ from agent.member.restored_manager import notify_unseen_nodes
 from agent.member.state import MemberInfo, RunDirectory, SavedSession, StateDirectory
 from agent.member.stop_orders import KeeperBriefer
 from agent.networks import Networks, NetworkService
+from agent.networks.current import CurrentNetworks
 from agent.runtime.runtime import Runtime
 from agent.session.core import SessionCore
 from agent.session.events import (
@@ -60,7 +61,6 @@ from agent.tasks.devices import DeviceWatcher
 from agent.tasks.host import ImageHost
 from agent.tasks.outage import is_long_outage, report_long_outages
 from agent.tasks.runner import TaskRunner
-from agent.tasks.stranded import StrandedTasks
 from agent.watched import Changes
 from swarm.contract import IPSEC_KEYS, VXLAN_PORT
 from swarm.errors import HostError, SwarmError
@@ -69,12 +69,16 @@ from swarm.model import Network, NodeDescription, NodeRole, Peer
 from swarm.reports.overlaps import SubnetOverlap
 from swarm.settings.routes import routes_of
 from swarm.util.backoff import Backoff
+from swarm.util.disk import DISK_TIMEOUT
 
 FIRST_ENGINE_TIMEOUT: Final = 3.0
 """Seconds that a new node waits for its engine's labels before it registers."""
 
 NETWORKS_RETRY: Final = (1.0, 30.0)
 """Initial and maximum delay before restarting failed networks or tasks, in seconds."""
+
+RUNNER_PAUSE: Final = 1.0
+"""Seconds between two task runners, in which a new session brings the tasks' current states."""
 
 GOSSIP_RETRY: Final = 5.0
 DETACH_TIMEOUT: Final = 5.0
@@ -90,9 +94,10 @@ class RunningMember:
 
     If they fail, :class:`agent.member.member.Member` creates a new instance.
 
-    The session starts first. Networks and tasks start once the manager has sent its description of
-    this node, and gossip once it has sent the keys. A restarted agent has both on disk and waits
-    for no manager. If they fail, the session stays, so that the managers learn why.
+    The session and the task runner start first. Networks start once the manager has sent its
+    description of this node, and gossip once it has sent the keys. A restarted agent has both on
+    disk and waits for no manager. If they fail or hang, the session and the runner stay, so that
+    the managers learn why, and can move the tasks.
 
     Args:
         settings: the daemon's settings.
@@ -115,8 +120,6 @@ class RunningMember:
         parts: the components that reach the host and other nodes.
 
     Attributes:
-        failure: why networks and tasks do not run after a failure; empty if they run or start for
-            the first time.
         sessions: number of sessions that managers have accepted.
     """
 
@@ -200,7 +203,7 @@ class RunningMember:
             rng=rng,
         )
         self._service: NetworkService | None = None
-        self.networks: Networks | None = None
+        self._networks = CurrentNetworks(changed=changes.notify)
         self.dataplane: Dataplane | None = None
         self._started_dataplane: Dataplane | None = None  # It may not accept calls yet.
         self.flows: FlowRecorder | None = None
@@ -209,7 +212,7 @@ class RunningMember:
             info, lambda: self.credentials.root_pem, self.session.suggest
         )
         self.gossiping = Gossiping(settings, info, self.session, self._restore.receive, parts)
-        self.failure = ""
+        self._runner_failure = ""
         self.sessions = 0
 
     def _describe(self) -> NodeDescription:
@@ -227,6 +230,15 @@ class RunningMember:
     @property
     def gossip(self) -> Gossip | None:
         return self.gossiping.gossip
+
+    @property
+    def networks(self) -> Networks | None:
+        return self._networks.running
+
+    @property
+    def failure(self) -> str:
+        """Why networks or tasks do not run after a failure; empty during their first start."""
+        return self._networks.failure or self._runner_failure
 
     @property
     def _is_joining(self) -> bool:
@@ -265,9 +277,9 @@ class RunningMember:
         # The data plane is the first to notice a lost address, but only the member knows whether
         # another one takes its place, and which option to change if not.
         dataplane = self._started_dataplane
-        if problem or dataplane is None or dataplane.lacks_address:
-            return problem
-        return dataplane.problem
+        if not problem and dataplane is not None and not dataplane.lacks_address:
+            problem = dataplane.problem
+        return problem or self._networks.stalled_start
 
     @property
     def stalled_seconds(self) -> float:
@@ -307,14 +319,19 @@ class RunningMember:
             group.create_task(report_long_outages(self._plugins.engine, self.session))
             group.create_task(self._devices.run(self.session.update_description))
             group.create_task(self._report_problems())
-            group.create_task(self._watch_stranded_tasks())
+            group.create_task(
+                supervise(self._run_tasks, self._tasks_failed, Backoff(*NETWORKS_RETRY))
+            )
             if self._info.manager:
                 group.create_task(self._notify_unseen_nodes())
             if self._node is None:  # Notices of a restore arrive on the same port as stop orders.
                 await self._briefer.stop_listening()
             with self._restore.listening(self.gossiping.host):
                 await self._changes.until(lambda: self._node)
-            await supervise(self._run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))
+            try:
+                await supervise(self._run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))
+            finally:
+                self._networks.set_running(None)
 
     async def _notify_unseen_nodes(self) -> None:
         await self.session.active()
@@ -369,39 +386,67 @@ class RunningMember:
 
     # -- networks and tasks ------------------------------------------------------------------
 
+    async def _run_tasks(self) -> None:
+        """Run the tasks. If networks fail after their start, a new runner adopts the containers."""
+        images = ImageFetcher(
+            self._settings.state_dir,
+            self._info.node_id,
+            self._plugins.engine,
+            self.session,
+            self._dialer,
+        )
+        host = ImageHost(
+            settings=self._settings,
+            node_id=self._info.node_id,
+            former_nodes=self._former_nodes,
+            session=self.session,
+            networks=self._networks,
+            plugins=self._plugins,
+            images=images,
+            engine=self._plugins.engine,
+        )
+        self._runner_failure = ""
+        self._changes.notify()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(images.run())
+            while True:
+                self._tasks = self._parts.task_runner(host, self._runtime)
+                await first_of(self._tasks.run(), self._networks.ended())
+                await asyncio.sleep(RUNNER_PAUSE)
+
+    def _tasks_failed(self, error: SwarmError) -> None:
+        if self._is_joining:
+            raise error
+        self._runner_failure = str(error)
+        self._changes.notify()
+
     async def _run_networks(self) -> None:
-        """Run networks, tasks and gossip. If gossip's port is in use, only gossip is retried."""
+        """Run networks and gossip. If gossip's port is in use, only gossip is retried."""
         try:
             async with asyncio.TaskGroup() as group:
                 networks, dataplane = await self._start_networks(group)
-                self.failure = ""
-                self._changes.notify()
-                await self._changes.until(self.gossiping.keys)
-                await self._briefer.stop_listening()
-                await supervise(
-                    lambda: self.gossiping.run(networks.local, dataplane, self._gossip_started),
-                    self._gossip_failed,
-                    Backoff(GOSSIP_RETRY, GOSSIP_RETRY),
-                )
+                self._networks.set_running(networks)
+                try:
+                    await self._run_gossip(networks, dataplane)
+                finally:
+                    self._networks.set_running(None)
+                    self._networks.waiting_for("the previous data plane to stop")
         finally:
-            self._service = self.networks = self.dataplane = self.flows = self._tasks = None
-            self._started_dataplane = None
+            self._service = self.dataplane = self._started_dataplane = self.flows = None
 
-    async def _watch_stranded_tasks(self) -> None:
-        await StrandedTasks(
-            session=self.session,
-            engine=self._plugins.engine,
-            runtime=self._runtime,
-            run_dir=self._settings.run_dir,
-            is_stuck=lambda: self._tasks is None and bool(self.failure or self.stalled_seconds),
-            changes=self._changes,
-        ).run()
+    async def _run_gossip(self, networks: Networks, dataplane: Dataplane) -> None:
+        await self._changes.until(self.gossiping.keys)
+        await self._briefer.stop_listening()
+        await supervise(
+            lambda: self.gossiping.run(networks.local, dataplane, self._gossip_started),
+            self._gossip_failed,
+            Backoff(GOSSIP_RETRY, GOSSIP_RETRY),
+        )
 
     def _networks_failed(self, error: SwarmError) -> None:
         if self._is_joining:
             raise error
-        self.failure = str(error)
-        self._changes.notify()
+        self._networks.set_failure(str(error))
 
     async def _gossip_started(self) -> None:
         self._changes.notify()
@@ -417,12 +462,15 @@ class RunningMember:
         self.gossiping.error = f"gossip: {error}"
         self._changes.notify()
 
-    async def _start_networks(self, group: asyncio.TaskGroup) -> tuple[Networks, Dataplane]:
-        """Start the data plane, networks and tasks, and wait until they are ready."""
+    async def _start_dataplane(self, group: asyncio.TaskGroup) -> Dataplane:
+        """Start the data plane, and wait until it is ready and has its keys."""
+        waiting_for = self._networks.waiting_for
         run_dir = self._settings.run_dir
         vtep = ipaddress.ip_address(self._info.addresses.data_path)
         nat = self._info.addresses.data_path_nat
+        waiting_for("a new network namespace")
         await asyncio.to_thread(self._parts.require_namespaces)
+        waiting_for("the host's firewall rules")
         settings = DataplaneSettings(
             vtep=vtep,
             local=ipaddress.ip_address(nat) if nat else None,
@@ -446,7 +494,9 @@ class RunningMember:
         )
         self._started_dataplane = self._dns.dataplane = dataplane
         group.create_task(dataplane.run())
+        waiting_for("the data plane")
         await dataplane.ready()
+        waiting_for("the check of the kernel's features")
         for warning in await dataplane.preflight():
             log.warning("host.finding", text=str(warning))
         self.dataplane = dataplane
@@ -455,50 +505,42 @@ class RunningMember:
         # behind belong to them.
         await self._install_ipsec_keys(dataplane)
         group.create_task(self._follow_ipsec_keys(dataplane))
+        return dataplane
+
+    async def _start_networks(self, group: asyncio.TaskGroup) -> tuple[Networks, Dataplane]:
+        """Start the data plane and the networks, and wait until they are ready."""
         flows_file = FlowsFile(self._settings.state_dir, self._state_dir.disk)
-        recorded = await flows_file.load()
+        recorded = group.create_task(flows_file.load())
+        dataplane = await self._start_dataplane(group)
+        self._networks.waiting_for("the DNS server")
         await self._dns.ready.wait()
-        service = self._parts.networks(
-            vtep=vtep,
+        # The recorder should read the old counters before the rules are written again.
+        await asyncio.wait([recorded], timeout=DISK_TIMEOUT)
+        service = NetworkService(
+            vtep=ipaddress.ip_address(self._info.addresses.data_path),
             session=self.session,
             dataplane=dataplane,
             dns=self._dns,
-            run_dir=run_dir,
+            run_dir=self._settings.run_dir,
             node=self._node,
+            watcher=self._plugins.engine.watcher,
             keeper=self._keeper,
         )
         networks = service.networks
-        self.flows = self._parts.flows(networks.local, dataplane, recorded, flows_file)
-        group.create_task(self.flows.run())
-        group.create_task(service.run())
+
+        async def record_flows() -> None:
+            self.flows = self._parts.flows(networks.local, dataplane, await recorded, flows_file)
+            await self.flows.run()
+
+        group.create_task(record_flows())
+        group.create_task(service.run(self._networks.waiting_for))
         await networks.local.restored.wait()
         self._service = service
-        self.networks = networks
         networks.local.exchange.nodes_removed(self.session.removed)
         if self._node is not None:
             service.events.node_changed(self._node)
         group.create_task(self._plugins.connect(networks, self.session, dataplane))
         group.create_task(self._follow_local_subnets())
-        images = ImageFetcher(
-            self._settings.state_dir,
-            self._info.node_id,
-            self._plugins.engine,
-            self.session,
-            self._dialer,
-        )
-        group.create_task(images.run())
-        host = ImageHost(
-            settings=self._settings,
-            node_id=self._info.node_id,
-            former_nodes=self._former_nodes,
-            session=self.session,
-            networks=networks,
-            plugins=self._plugins,
-            images=images,
-            engine=self._plugins.engine,
-        )
-        self._tasks = self._parts.task_runner(host, self._runtime)
-        group.create_task(self._tasks.run())
         if self.session.has_all_tasks:
             service.events.assignments_complete()
         return networks, dataplane

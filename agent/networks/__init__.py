@@ -19,7 +19,7 @@ the node with its last endpoint.
 
 What is announced is derived from each endpoint's record and exposure, after every change to them.
 ``network`` derives the rows of the endpoint table (:mod:`agent.endpoints`), and ``own_entries`` the
-gossip entries. ``announcements`` sends the difference to gossip. After a restart, ``adopted``
+gossip entries. ``announcements`` sends the difference to gossip. After a restart, ``unconfirmed``
 limits the exposure of tasks that may have ended or been replaced.
 
 Records from other nodes arrive in ``exchange``, which passes them through ``network`` into the same
@@ -31,6 +31,8 @@ table. ``absent_peers`` decides how long they outlast their node.
 gossip records, and ``operations`` shields changes from a client's disconnection. ``routes`` chooses
 the holders of floating addresses and gateway prefixes. ``route_updater`` watches the containers'
 addresses and applies that choice.
+
+For tasks, ``current`` says whether the networks run, or their start is stalled.
 
 For container engines, ``gate`` provides the networks while they are running, ``reservations``
 holds addresses that have no endpoint yet, and ``expected`` holds the endpoints of tasks that are

@@ -80,8 +80,7 @@ class Networks:
         local: the networks on this node.
         changes: notified whenever an endpoint on this node is saved or removed.
         unconfirmed: the IDs of the task endpoints that an earlier agent has left, until
-            :meth:`confirm` (see :mod:`agent.networks.adopted`).
-        unhealthy: the IDs of the containers of such endpoints whose health check has failed.
+            :meth:`confirm` (see :mod:`agent.networks.unconfirmed`).
     """
 
     def __init__(
@@ -106,7 +105,6 @@ class Networks:
         self.expected = ExpectedEndpoints()
         self.changes = Changes()
         self.unconfirmed: set[str] = set()
-        self.unhealthy: set[str] = set()
         self._detaching: set[str] = set()
         """The IDs of the endpoints whose removal from the kernel has begun, but not succeeded."""
         self._cleanup_deadlines: list[float] = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -13,8 +13,6 @@ from agent.balancer import Balancer
 from agent.dataplane import Dataplane
 from agent.dns.service import DnsService
 from agent.keeper.keeper import SocketKeeper
-from agent.linux.empty_namespaces import empty_namespaces
-from agent.networks.adopted import AdoptedTasks, NamespaceCheck
 from agent.networks.allocation import Allocations
 from agent.networks.attachment import Attachment
 from agent.networks.container_dns import ContainerDns
@@ -24,10 +22,12 @@ from agent.networks.lans import Lans, lan_files
 from agent.networks.local import LocalNetworks
 from agent.networks.networks import Networks
 from agent.networks.operations import Operations
+from agent.networks.unconfirmed import UnconfirmedEndpoints
 from agent.ports.allowlist_filter import ClientFilter
 from agent.ports.held_ports import HeldPorts
 from agent.ports.hostports import HostPorts
 from agent.ports.mesh import RoutingMesh
+from agent.runtime.watcher import ContainerWatcher
 from agent.session.service import Session
 from agent.watched import next_poll
 from swarm.errors import SwarmError
@@ -56,7 +56,7 @@ class NetworkService:
         run_dir: holds the state that a restarted agent takes over.
         node: this node's object as last received from a manager.
         keeper: keeps published ports open while the daemon restarts.
-        find_empty: finds the network namespaces that have no process.
+        watcher: says which containers have ended.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class NetworkService:
         run_dir: Path,
         node: Node | None = None,
         keeper: SocketKeeper | None = None,
-        find_empty: NamespaceCheck = empty_namespaces,
+        watcher: ContainerWatcher | None = None,
     ) -> None:
         self._session = session
         self._dns = dns
@@ -98,12 +98,18 @@ class NetworkService:
         self._host_servers = servers.host_servers
         self.networks = Networks(local, dataplane, allocations, ports, clients, servers, operations)
         self.events = ManagerEvents(self.networks, session, allocations, operations)
-        self._adopted = AdoptedTasks(self.networks, session, find_empty)
+        self._unconfirmed = UnconfirmedEndpoints(
+            self.networks, session, watcher or ContainerWatcher()
+        )
         self._parts = (balancer, local.policy, ports, mesh, allocations, local.service_names)
 
-    async def run(self) -> None:
-        """Run the networks until cancelled. Endpoints stay connected on exit."""
+    async def run(self, waiting_for: Callable[[str], None] = lambda _: None) -> None:
+        """Run the networks until cancelled. Endpoints stay connected on exit.
+
+        ``waiting_for`` is called with the name of each step of the start.
+        """
         local = self.networks.local
+        waiting_for("the host's resolv.conf")
         await self._host_servers.read_own()
         await self._host_servers.read_copied()
         async with asyncio.TaskGroup() as group:
@@ -114,11 +120,16 @@ class NetworkService:
             self._operations.group = group
             try:
                 with local.balancer.restoring_ports():
+                    waiting_for("the list of the host's processes")
+                    local.load()
+                    await self._unconfirmed.adopt()
+                    waiting_for("the containers' interfaces")
                     await self._restore()
+                    waiting_for("the routing mesh")
                     await self._mesh.update()
                 self._held.restored()
                 self._clients.restored()
-                group.create_task(self._adopted.run())
+                group.create_task(self._unconfirmed.run())
                 group.create_task(self.networks.retry_lost_ports())
                 local.restored.set()
                 self.events.check_tasks()
@@ -134,8 +145,6 @@ class NetworkService:
 
     async def _restore(self) -> None:
         """Take over the endpoints of an earlier agent without interrupting their traffic."""
-        self.networks.local.load()
-        await self._adopted.adopt()
         gone = await self.networks.local.restore()
         self.endpoints_gone(gone)
         running = [saved for saved in self.networks.attachments() if saved.endpoint_id not in gone]

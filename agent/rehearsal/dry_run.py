@@ -99,7 +99,7 @@ class DryContainer(ImageContainer):
         """When the container starts, connect it as the engine would through our driver."""
         if action != "start":
             return await super()._call(method, action, **options)
-        networks = self._host.networks
+        networks = self._host.networks.require()
         await asyncio.to_thread(self._namespaces.create, self._id)
         netns = str(self._namespaces.path(self._id))
         for endpoint in networks.expected.of_container(self._id):

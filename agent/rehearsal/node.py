@@ -16,6 +16,7 @@ from agent.dns.service import DnsService
 from agent.engines.driver import check_docker_labels
 from agent.lifecycle.supervision import cancel
 from agent.networks import AttachRequest, Networks, NetworkService, Stage
+from agent.networks.current import CurrentNetworks
 from agent.networks.network import is_overlay
 from agent.rehearsal.dry_run import DryContainer, DryDocker, DryImages, DryPlugins
 from agent.rehearsal.findings import Findings, Subject
@@ -83,11 +84,11 @@ async def rehearse(
             await rehearsal.try_network(network)
         for task in workload.tasks:
             await rehearsal.try_task(task)
-        local = host.networks.local
+        local = host.networks.require().local
         await local.mesh.update()
         await local.balancer.flush_ports()
         # These components write in the background, and would only report their errors.
-        if (problem := host.networks.error) and not findings.has_errors:
+        if (problem := host.networks.require().error) and not findings.has_errors:
             findings.refuse(node, HostError(problem), "resolve this on the host", is_error=True)
 
 
@@ -132,7 +133,7 @@ async def _agent(
             settings=options,
             node_id=workload.node.id,
             session=session,
-            networks=networks,
+            networks=CurrentNetworks(networks),
             plugins=plugins,
             engine=plugins.engine,
             images=DryImages(directory, workload.node.id, plugins.engine, session, dialer),
@@ -145,7 +146,7 @@ class _Rehearsal:
     def __init__(self, workload: Workload, host: ImageHost, findings: Findings) -> None:
         self._workload = workload
         self._host = host
-        self._networks: Networks = host.networks
+        self._networks: Networks = host.networks.require()
         self._findings = findings
         self._namespaces = NetnsDirectory(host.settings.run_dir / "containers")
         self._refused_networks: set[str] = set()

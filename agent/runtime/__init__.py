@@ -27,6 +27,8 @@ Start with ``runtime``. It builds on these modules:
 - ``user``, ``naming``: resolve users and generate container names.
 - ``compat_shims``: adopts containers that the first release started.
 
+``watcher`` says whether a container still runs, including those of Docker and Podman.
+
 Exit codes are Docker's: 125 for a failure of the daemon, 126 if the command cannot be executed, 127
 if it does not exist, and 128 + n if signal n ended it.
 """

@@ -10,7 +10,9 @@ container on the task's networks and reports its states::
 Start with ``task``, which implements this lifecycle.
 
 - ``runner``: keeps one ``ServiceTask`` for each assigned task.
-- ``stranded``: reports and stops tasks while the runner lacks its networks.
+- ``backend``: announces, drains and withdraws a task.
+- ``stop_signal``: gives a task one stop signal, even across restarts of the daemon.
+- ``timing``: the timeouts of the lifecycle.
 - ``status``: the messages and errors of a task's status.
 - ``container``: the interface between a task and its container. ``process`` implements it for host
   commands (:mod:`agent.runtime`), and ``image`` with ``engine_container`` for Docker and Podman.
@@ -26,7 +28,7 @@ Start with ``task``, which implements this lifecycle.
 - ``exec``, ``engine_exec``, ``exec_output``: run the commands of ``service exec``.
 - ``one_off``, ``one_off_image``: the containers of ``service run``, which wait for their client.
 - ``devices``: the devices and privileges that this node offers.
-- ``health``, ``startup``, ``listening``: detect when a task is ready for connections.
+- ``startup``, ``listening``: detect when a task is ready for connections.
 - ``own_names``: lets a health check call its own task by name.
 
 Containers are labelled with the id of their task, so a restarted agent finds running tasks.

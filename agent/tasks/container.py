@@ -21,7 +21,7 @@ class ContainerLostError(Exception):
 
 
 class ResumeAgainError(Exception):
-    """Raised by ``guard`` to have the task adopted again, as after a restart of the agent."""
+    """Raised to have the task adopted again, as after a restart of the agent."""
 
 
 class ContainerRestartedError(Exception):
@@ -92,11 +92,8 @@ class Command:
     entrypoint: Sequence[str] | None = None
 
 
-class ExistingContainer(Protocol):
-    """The operations on a task's container that work without the node's networks.
-
-    They raise a SwarmError if the runtime fails.
-    """
+class TaskContainer(Protocol):
+    """The container of one task. Its methods raise a SwarmError if the runtime fails."""
 
     @property
     def observed(self) -> Observed | None:
@@ -107,9 +104,6 @@ class ExistingContainer(Protocol):
 
         If ``patient`` is true, wait for an unavailable runtime instead of failing.
         """
-
-    async def check_exit(self) -> None:
-        """Raise ContainerLostError if the observed exit was due to the engine or the host."""
 
     async def stop(self, grace: float, before_signal: Callable[[], None] = lambda: None) -> None:
         """Send the command its stop signal, and kill it after ``grace`` seconds.
@@ -128,10 +122,6 @@ class ExistingContainer(Protocol):
 
         If it ``is_signalled`` already, it is only killed after ``grace`` seconds.
         """
-
-
-class TaskContainer(ExistingContainer, Protocol):
-    """The container of one task. Its methods raise a SwarmError if the runtime fails."""
 
     async def fetch(self) -> None:
         """Pull the container's image, if it has one. This may be slow, and can be cancelled."""

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
+from agent.engines.health import Health
 from agent.engines.host import HostEngine
 from agent.linux.init_process import NULL_SIGNAL
 from agent.runtime.spec import State
@@ -15,7 +16,6 @@ from agent.tasks.container import (
     ContainerLostError,
     Observed,
 )
-from agent.tasks.health import Health
 from swarm import specs
 from swarm.contract import TASK_LABEL
 from swarm.docker.client import EngineError
@@ -44,7 +44,7 @@ _STATES: Final = {
 
 
 class EngineContainer:
-    """An :class:`~agent.tasks.container.ExistingContainer` of Docker or Podman."""
+    """The operations on a container of Docker or Podman that need none of the node's networks."""
 
     def __init__(self, engine: HostEngine, task: Task) -> None:
         self.observed: Observed | None = None
@@ -104,6 +104,7 @@ class EngineContainer:
                 self._id = container["Id"]
 
     async def check_exit(self) -> None:
+        """Raise ContainerLostError if the observed exit was due to the engine or the host."""
         observed = self.observed
         if self._finished_at and observed is not None and observed.exit_code is not None:
             finished_at = datetime.fromisoformat(self._finished_at)

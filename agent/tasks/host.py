@@ -8,7 +8,7 @@ from agent.config import Options
 from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.images.fetcher import ImageFetcher
-from agent.networks import Networks
+from agent.networks.current import CurrentNetworks
 from agent.session.service import Session
 from agent.tasks.spec import NODE_LABEL, labelled_task
 from swarm.model import Task
@@ -29,7 +29,7 @@ class ImageHost:
     node_id: str
     former_nodes: tuple[str, ...] = ()
     session: Session
-    networks: Networks
+    networks: CurrentNetworks
     plugins: Plugins
     engine: HostEngine
     images: ImageFetcher

@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 from agent.engines.adapter import Adapter
 from agent.engines.detect import SOCKETS, EngineVersion
+from agent.engines.health import Health, StartChecks, check_command
 from agent.engines.host import EngineState
 from agent.lifecycle.supervision import first_of
 from agent.runtime.logs import LogLine
@@ -34,7 +35,6 @@ from agent.tasks.engine_container import NOT_FOUND, RETRY_SECONDS, EngineContain
 from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.fetch_progress import FetchProgress
-from agent.tasks.health import Health, StartChecks, check_command
 from agent.tasks.host import ImageHost
 from agent.tasks.names import container_name
 from agent.tasks.outage import OutageGuard
@@ -284,9 +284,13 @@ class ImageContainer(EngineContainer):
     async def _start(self) -> None:
         # An earlier agent, with other settings, may have created the container.
         await check_offered(self._host.settings, self._task)
-        with self._host.networks.preparing(assigned.network for assigned in overlays(self._task)):
+        with self._preparing_networks():
             async with self._wiring.starting(self._id, self._spec):
                 await self._call("POST", "start", timeout=CREATE_TIMEOUT)
+
+    def _preparing_networks(self) -> contextlib.AbstractContextManager[None]:
+        wanted = (assigned.network for assigned in overlays(self._task))
+        return self._host.networks.require().preparing(wanted)
 
     async def resume(self) -> None:
         await self._wiring.refresh()
@@ -309,11 +313,10 @@ class ImageContainer(EngineContainer):
 
     async def _follow(self, *, until_healthy: bool) -> None:
         if not self._restarts.has_begun and not self._pause_id:
-            self._restarts.begin(
-                self._id,
-                self._host.networks.preparing(own.network for own in overlays(self._task)),
-                self._wiring.expecting(self._id, self._spec),
-            )
+            needs = []
+            if self._host.networks.running:
+                needs = [self._preparing_networks(), self._wiring.expecting(self._id, self._spec)]
+            self._restarts.begin(self._id, *needs)
         with self._engine.events(self._id) as events:
             while True:
                 observed = await self._observe_run()
@@ -355,7 +358,7 @@ class ImageContainer(EngineContainer):
             vars(self).pop("_start_checks", None)  # The checks must pass again.
             if self._startup is not None:
                 self._startup.reset()
-            if not self._pause_id:
+            if not self._pause_id and self._host.networks.running:
                 await self._wiring.complete(self._id)
             raise ContainerRestartedError
         return observed

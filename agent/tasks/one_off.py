@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
-from agent.networks import Networks
+from agent.networks.current import CurrentNetworks
 from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import ContainerSpec
@@ -78,7 +78,7 @@ class OneOff(Protocol):
 class OneOffProcess(ProcessContainer):
     """The container of a one-off task of a service without an image."""
 
-    def __init__(self, runtime: Runtime, networks: Networks, task: Task) -> None:
+    def __init__(self, runtime: Runtime, networks: CurrentNetworks, task: Task) -> None:
         super().__init__(runtime, networks, task)
         self.handshake = Handshake()
 

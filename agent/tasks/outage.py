@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from agent.engines.host import HostEngine
-from agent.linux.init_process import InitProcess
+from agent.runtime.watcher import Condition
 from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.tasks.container import ContainerLostError
@@ -59,29 +59,26 @@ async def report_long_outages(engine: HostEngine, session: Session) -> None:
 
 
 class OutageGuard:
-    """Monitors a task's process directly, in case its container engine fails."""
+    """Gives a task up if its engine fails, depending on whether its process still runs."""
 
     def __init__(self, host: ImageHost, task: Task) -> None:
         self._host = host
         self._task = task
-        self._processes = host.engine.parts.processes
-        self._process: InitProcess | None = None
+        self._watcher = host.engine.watcher
+        self._container_id = task.status.container.container_id if task.status.container else ""
 
     def note_process(self, root: Path, pid: int, container_id: str) -> None:
         """Start tracking the container's init process.
 
         ``pid`` is in the engine's PID namespace, and ``root`` is the engine's root directory.
         """
-        if self._process is None or self._has_ended():  # a user may have restarted the container
-            process = self._processes.open(root / f"proc/{pid}", container_id)
-            if process is not None:
-                self.forget_process()
-                self._process = process
+        if container_id != self._container_id:
+            self.forget_process()
+            self._container_id = container_id
+        self._watcher.track(container_id, root / f"proc/{pid}")
 
     def forget_process(self) -> None:
-        if self._process is not None:
-            self._process.close()
-            self._process = None
+        self._watcher.forget(self._container_id)
 
     async def run(self, should_stop: Callable[[], bool] = lambda: False) -> None:
         """Raise ContainerLostError when the task cannot go on without its engine.
@@ -91,14 +88,15 @@ class OutageGuard:
         engine = self._host.engine
         session = self._host.session
         await self._await_outage()
-        await self._find_adopted_process()
+        if self._container_id:  # The engine may have been down since the daemon started.
+            await self._watcher.find(self._container_id)
         while True:
             await asyncio.sleep(POLL)  # Poll: there is no notification for this.
             if not engine.is_up and self._has_ended() and not self._needs_exit_code():
                 raise ContainerLostError("the container ended while its engine was down")
             if is_long_outage(engine, session):
-                is_running = self._process is not None and not self._has_ended()
-                has_managers = session.phase is SessionPhase.ACTIVE  # only they can replace it
+                is_running = self._watcher.condition(self._container_id) is Condition.RUNNING
+                has_managers = session.phase is SessionPhase.ACTIVE  # A replacement needs them.
                 may_wait = engine.is_starting and self._task.status.state < TaskState.STARTING
                 if should_stop() or (has_managers and not is_running and not may_wait):
                     seconds = asyncio.get_running_loop().time() - engine.state.value.since
@@ -106,16 +104,6 @@ class OutageGuard:
                         f"the container engine did not answer for {seconds:.0f} s"
                     )
             await self._await_outage()
-
-    async def _find_adopted_process(self) -> None:
-        """Find the process of a running task, if the engine was down when the daemon started."""
-        reported = self._task.status.container
-        if self._process is not None or reported is None:
-            return
-        process = await asyncio.to_thread(self._processes.find, reported.container_id)
-        if process is not None:
-            self.forget_process()
-            self._process = process
 
     async def _await_outage(self) -> None:
         """Wait for an engine outage, polling the container's process meanwhile.
@@ -133,7 +121,7 @@ class OutageGuard:
         raise ContainerLostError("the container has ended, but its engine has not noticed")
 
     def _has_ended(self) -> bool:
-        return self._process is not None and self._process.has_ended()
+        return self._watcher.condition(self._container_id) is Condition.ENDED
 
     def _needs_exit_code(self) -> bool:
         """Return whether to wait for the exit code, to avoid rerunning a command that succeeded."""

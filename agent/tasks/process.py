@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 
-from agent.networks import Networks
+from agent.networks.current import CurrentNetworks
 from agent.runtime.logs import LogLine
 from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
@@ -29,10 +29,12 @@ def found_tasks(runtime: Runtime) -> list[Task]:
     return tasks
 
 
-class RuntimeContainer:
-    """An :class:`~agent.tasks.container.ExistingContainer` of the daemon's own runtime."""
+class ProcessContainer:
+    """A :class:`~agent.tasks.container.TaskContainer` that runs a command of this host."""
 
-    def __init__(self, runtime: Runtime, task: Task) -> None:
+    def __init__(self, runtime: Runtime, networks: CurrentNetworks, task: Task) -> None:
+        self._networks = networks
+        self._task = task
         self._runtime = runtime
         self._id = spec.workload_id(task.id)
 
@@ -52,9 +54,6 @@ class RuntimeContainer:
 
     async def observe(self, *, patient: bool = False) -> Observed | None:  # noqa: ARG002
         return self.observed
-
-    async def check_exit(self) -> None:
-        """Do nothing, because no engine can have stopped a host command."""
 
     async def wait(self) -> None:
         await self._runtime.wait(self._id)
@@ -81,15 +80,6 @@ class RuntimeContainer:
             return False
         return True
 
-
-class ProcessContainer(RuntimeContainer):
-    """A :class:`~agent.tasks.container.TaskContainer` that runs a command of this host."""
-
-    def __init__(self, runtime: Runtime, networks: Networks, task: Task) -> None:
-        super().__init__(runtime, task)
-        self._networks = networks
-        self._task = task
-
     async def fetch(self) -> None:
         """Do nothing, because a host command has no image to pull."""
 
@@ -111,7 +101,8 @@ class ProcessContainer(RuntimeContainer):
     async def connect(self) -> None:
         container = self._runtime.get(self._id)
         wanted = endpoints.task_endpoints(self._task, self._id, hostname=self._alias())
-        await endpoints.connect_namespace(self._networks, self._task, container.netns_path, wanted)
+        networks = self._networks.require()
+        await endpoints.connect_namespace(networks, self._task, container.netns_path, wanted)
 
     async def resume(self) -> None:
         """Do nothing, because a host command is fully connected before it starts."""

@@ -115,7 +115,7 @@ class RestartWatch:
 
     async def reconnected(self, container_id: str) -> None:
         """Wait until the container's endpoints change. Podman's ``wait`` can miss a restart."""
-        networks = self._host.networks
+        networks = await self._host.networks.started()
 
         def endpoint_ids() -> list[str]:
             return [attachment.endpoint_id for attachment in networks.attachments(container_id)]

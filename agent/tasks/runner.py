@@ -9,10 +9,10 @@ from typing import Final
 
 import structlog
 
+from agent.lifecycle.supervision import first_of
 from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
-from agent.tasks.adopted_health import watch_adopted_health
 from agent.tasks.container import Command, Observed, ResumeAgainError, TaskContainer
 from agent.tasks.exec import serve_commands
 from agent.tasks.host import ImageHost
@@ -23,7 +23,8 @@ from agent.tasks.process import ProcessContainer, found_tasks
 from agent.tasks.secrets import remove_others
 from agent.tasks.spec import workload_id
 from agent.tasks.stop_signal import StopSignal
-from agent.tasks.task import ServiceTask, TaskTiming
+from agent.tasks.task import ServiceTask
+from agent.tasks.timing import TaskTiming
 from agent.watched import Changes
 from swarm.errors import PermissionDeniedError, PreconditionError, SwarmError
 from swarm.model import Task, TaskState, TaskStatus
@@ -33,7 +34,7 @@ log = structlog.get_logger(component="tasks")
 
 
 CLEANUP_SECONDS: Final = 60.0
-"""Interval between searches for orphaned containers, which also follow each engine outage."""
+"""Interval between searches for stray containers, which also follow each engine outage."""
 
 ADOPT_SECONDS: Final = 10.0
 """How long ``service exec`` waits for a newly started agent to receive its assignments."""
@@ -71,17 +72,19 @@ class TaskRunner:
     async def run(self) -> None:
         """Manage the assigned tasks until cancelled. Their containers keep running afterwards.
 
+        A normal start of the networks is awaited, because only they can drain a task.
+
         Raises:
             InvariantError: a bug was found.
         """
+        await self._host.networks.settled()
         async with self._group as group:
             for task in found_tasks(self._runtime):
                 # Managers may have missed the end of a command.
                 self._service_task(task, has_image=False).report_container()
             group.create_task(publish_logs(self._session, self._containers))
             group.create_task(serve_commands(self._session, self._exec))
-            group.create_task(self._delete_orphans())
-            group.create_task(watch_adopted_health(self._host))
+            group.create_task(self._delete_strays())
             session = self._session
             assignments = session.changes.values(lambda: (session.tasks(), self._stand_ins()))
             async for tasks, _ in assignments:
@@ -130,7 +133,8 @@ class TaskRunner:
         session = self._session
         if task.service_id not in session.unconfirmed_services or session.task(task.id) is not None:
             return False
-        if self._host.networks.has_lost_address(task.id, session.tasks()):
+        networks = self._host.networks.running
+        if networks is not None and networks.has_lost_address(task.id, session.tasks()):
             return False
         return not any(
             other.service_id == task.service_id
@@ -178,26 +182,31 @@ class TaskRunner:
             raise PreconditionError("the task is not running")
         return await known.container.exec(command)
 
-    async def _delete_orphans(self) -> None:
+    async def _delete_strays(self) -> None:
         """Delete the containers of unassigned tasks, periodically and after engine outages."""
         session = self._session
         engine = self._host.engine.state
+        networks = self._host.networks
         await session.changes.until(lambda: session.has_all_tasks)
         while True:
             seen = engine.value
             for task, has_image in await self._existing_tasks():
-                is_orphan = task.id not in self._tasks and session.task(task.id) is None
-                if is_orphan and not self._is_leaving:
+                is_stray = task.id not in self._tasks and session.task(task.id) is None
+                if is_stray and not self._is_leaving:
                     log.info("task.orphaned", task=task.id)
                     ended = replace(task, status=TaskStatus(state=TaskState.ORPHANED))
                     self._start(ended, has_image=has_image)  # Its replacements wait until it stops.
                     self._tasks[task.id].update(None)
             known = (*self._tasks, *(task.id for task in session.tasks()))
             remove_others(self._host.settings.run_dir, set(map(workload_id, known)))
-            if engine.value == seen:
-                if not seen.problem:  # During an outage, some containers may be unknown.
-                    self._host.networks.clients.keep_tasks(known)
-                await engine.changed(CLEANUP_SECONDS)
+            if engine.value != seen:
+                continue
+            if networks.running is None:
+                await first_of(engine.changed(CLEANUP_SECONDS), networks.started())
+                continue
+            if not seen.problem:  # During an outage, some containers may be unknown.
+                networks.running.clients.keep_tasks(known)
+            await engine.changed(CLEANUP_SECONDS)
 
     async def _existing_tasks(self) -> list[tuple[Task, bool]]:
         """Return the tasks that have a container on this host, as (task, has_image) pairs."""

@@ -14,10 +14,10 @@ from dataclasses import replace
 from typing import Final
 
 from agent.engines.adapter import Adapter
+from agent.engines.health import Health
 from agent.runtime.spec import State
 from agent.tasks.container import Command, Observed
 from agent.tasks.engine_exec import execute
-from agent.tasks.health import Health
 from swarm.errors import SwarmError
 from swarm.model import Task, TaskState
 from swarm.settings.compose import HealthMode

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from agent.keeper.order_files import record_stop_signal, stop_signals
-from agent.tasks.container import ExistingContainer
+from agent.tasks.container import TaskContainer
 
 POLL: Final = 0.5
 """Seconds between checks of a container that an earlier process has begun to stop."""
@@ -45,7 +45,7 @@ class StopSignal:
         """Whether an earlier process has sent the signal, so that the exit code is no failure."""
         return self._sent_at is not None
 
-    async def stop(self, container: ExistingContainer, grace: float) -> None:
+    async def stop(self, container: TaskContainer, grace: float) -> None:
         """Stop a container, or wait for the end of the stop that has begun."""
         if self._sent_at is None:
             await container.stop(grace, self._record_once)
@@ -57,7 +57,7 @@ class StopSignal:
             await asyncio.sleep(min(left, POLL))
         await container.stop(0)
 
-    async def stop_directly(self, container: ExistingContainer, grace: float) -> bool:
+    async def stop_directly(self, container: TaskContainer, grace: float) -> bool:
         """Like :meth:`stop`, but without the engine. Return False if the command still runs."""
         if self._sent_at is None:
             return await container.stop_directly(grace, self._record_once)

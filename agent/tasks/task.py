@@ -6,81 +6,50 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from dataclasses import dataclass
-from functools import cached_property
 from typing import Final, TypeVar
 
 import structlog
 
 from agent.lifecycle.supervision import first_of
-from agent.networks import Networks, ServiceConfig, Stage
+from agent.networks import Stage
 from agent.networks.attachment import port_config
+from agent.networks.current import CurrentNetworks
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
 from agent.session.service import Session
-from agent.tasks import spec
+from agent.tasks.backend import Backend
 from agent.tasks.container import (
     ContainerLostError,
     ContainerRestartedError,
     Observed,
+    ResumeAgainError,
     TaskContainer,
 )
 from agent.tasks.endpoints import overlays
-from agent.tasks.listening import ListeningCheck, listening_versions, versions_by_port
+from agent.tasks.listening import ListeningCheck, listening_versions
 from agent.tasks.status import MESSAGES, container_status, explain_absence, may_give_up, outcome_of
 from agent.tasks.stop_signal import StopSignal
+from agent.tasks.timing import TaskTiming
 from agent.watched import Changes, Watched, next_poll
 from swarm.compat_messages import split_warnings
 from swarm.contract import ENGINE_WARNING
 from swarm.errors import InvariantError, SwarmError, UnavailableError
 from swarm.model import PortStatus, PublishMode, Task, TaskState, TaskStatus
-from swarm.settings.stop_grace import STOP_GRACE, stop_grace_of
+from swarm.settings.stop_grace import stop_grace_of
 from swarm.util.backoff import Backoff
 
 HEALTH_REPORT_SECONDS: Final = (2.0, 120.0)
 """First and final interval between reports of a failing health check, which managers store."""
 
 STALL_POLL: Final = 1.0
-"""Seconds between a starting task's checks of whether the data plane has stalled."""
+"""Seconds between a starting task's checks of whether the networks have stalled."""
+
+STOP_ATTEMPTS: Final = 2
+"""Number of times that an engine is asked to stop a container before its process is signalled."""
 
 T = TypeVar("T")
 
 log = structlog.get_logger(component="tasks")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TaskTiming:
-    """Timeouts and intervals of the task lifecycle, in seconds.
-
-    Attributes:
-        listen: how long to wait for a task to listen before announcing it anyway. Less would
-            announce slow commands too early, and more would delay commands that never listen.
-        takeover: replaces ``listen`` for a task with published ports whose predecessor is still
-            serving, as with start-first. It is expected to listen, and no client is waiting for it.
-        poll: the interval between checks for a listening socket.
-        recheck: the longest interval between checks of a running task's sockets.
-        portless: how long to keep checking whether a running task without sockets has opened one.
-        propagation: the minimum time between announcing that a backend is draining and stopping it.
-            Other nodes need this time to notice. Docker engines also wait 2 seconds.
-        successor: how long the only backend keeps serving while it waits for another. With
-            start-first, the order to stop can arrive before the gossip about the new task.
-        drain: how long connections have to finish after the propagation time. The label
-            ``overswarm.grace`` overrides it.
-        grace: how long the command has to exit after SIGTERM, unless the service sets a stop grace
-            period.
-        retry: the pause after a failed attempt to observe a serving task.
-    """
-
-    listen: float = 3.0
-    takeover: float = 30.0
-    poll: float = 0.05
-    recheck: float = 30.0
-    portless: float = 300.0
-    propagation: float = 2.0
-    successor: float = 1.0
-    drain: float = 10.0
-    grace: float = STOP_GRACE
-    retry: float = 2.0
 
 
 class ServiceTask:
@@ -100,14 +69,14 @@ class ServiceTask:
         task: Task,
         *,
         session: Session,
-        networks: Networks,
+        networks: CurrentNetworks,
         container: TaskContainer,
         timing: TaskTiming,
         others: Callable[[], Iterable[ServiceTask]] = tuple,
         stop_signal: StopSignal | None = None,
         listening: ListeningCheck = listening_versions,
     ) -> None:
-        self._listening = listening
+        self._backend = Backend(lambda: self.task, networks, timing, listening)
         self._stop_signal = stop_signal or StopSignal()
         self.task = task
         self.removed = False
@@ -118,7 +87,8 @@ class ServiceTask:
         self._others = others
         self.is_stray = Watched(task.status.state >= TaskState.COMPLETE)
         self._is_live = False
-        self._has_listened = False
+        self._is_new = False  # No container of the task had run when this object was created.
+        self._lacks_networks = False  # The container was adopted before the networks had started.
         self._healthy_at: int | None = None  # On the monotonic clock, in nanoseconds.
         self._state = task.status.state  # The state that was last reported.
         self._changes = Changes()
@@ -135,17 +105,16 @@ class ServiceTask:
             self._changes.notify()
 
     @property
-    def _id(self) -> str:
-        """The ID of the container that has the task's endpoints, or empty if there are none."""
-        return self._networks.task_container(self.task.id)
-
-    @property
     def _should_stop(self) -> bool:
         is_unwanted = self.removed or self.task.desired_state > TaskState.RUNNING
         return is_unwanted or self._stop_signal.was_sent
 
     async def run(self) -> None:
-        """Run the task to its end, wait until the manager removes it, and delete it."""
+        """Run the task to its end, wait until the manager removes it, and delete it.
+
+        Raises:
+            ResumeAgainError: a new object must adopt the running container.
+        """
         try:
             if not self.is_stray.value:
                 engine_guard = self.container.guard(lambda: self._should_stop)
@@ -163,7 +132,7 @@ class ServiceTask:
             if await self._start():
                 self._is_live = True
                 await self._retry_while_serving(self._serve)
-        except (InvariantError, ContainerLostError):
+        except (InvariantError, ContainerLostError, ResumeAgainError):
             raise
         except SwarmError as error:
             log.warning("task.failed", task=self.task.id, reason=str(error))
@@ -173,19 +142,29 @@ class ServiceTask:
             await self._abandon(f"internal error: {type(error).__name__}")
 
     async def _guard_start(self) -> None:
-        """Raise ContainerLostError if the data plane stalls before the task is connected.
+        """Raise ContainerLostError if the networks stall before the task is connected.
 
         The managers learn of a stall only after a while, and assign tasks to the node until then.
         """
-        while overlays(self.task) and self._state < TaskState.RUNNING and not self._is_live:
-            is_stuck = self._networks.is_stalled and self._stage() is not Stage.SERVING
-            has_managers = self._session.phase is SessionPhase.ACTIVE  # Only they can replace it.
-            if is_stuck and has_managers and (self._should_stop or may_give_up(self.task)):
-                raise ContainerLostError(
-                    "the node's data plane stalled before the task had started"
+        while self._state < TaskState.RUNNING and not self._is_live:
+            if self._networks.running is None:
+                needs_networks = self._is_new
+                reason = "the node's networks could not start"
+            else:
+                needs_networks = (
+                    bool(overlays(self.task)) and self._backend.stage() is not Stage.SERVING
                 )
+                reason = "the node's data plane stalled before the task had started"
+            if needs_networks and self._networks.is_stalled and self._may_give_up:
+                raise ContainerLostError(reason)
             await next_poll(STALL_POLL)
         await asyncio.get_running_loop().create_future()
+
+    @property
+    def _may_give_up(self) -> bool:
+        """Whether a manager can be reached to replace an unstarted task, if it is still wanted."""
+        has_managers = self._session.phase is SessionPhase.ACTIVE
+        return has_managers and (self._should_stop or may_give_up(self.task))
 
     async def _retry_while_serving(self, step: Callable[[], Awaitable[T]]) -> T:
         """Run a step, and repeat it after an error for as long as the task is serving.
@@ -209,7 +188,32 @@ class ServiceTask:
         observed = self.container.observed
         if observed is not None and (observed.state.over or observed.unhealthy):
             return False
-        return self._stage() is Stage.SERVING or self._is_portless or not overlays(self.task)
+        if self._networks.running is None or not overlays(self.task):
+            return True
+        return self._backend.stage() is Stage.SERVING or self._backend.is_portless
+
+    # -- stop ----------------------------------------------------------------------------------
+
+    async def _stop(self, *, has_engine: bool = True) -> str:
+        """Stop the command. Every stop of a task by the daemon goes through here.
+
+        If the engine is lost or refuses, the process is signalled directly, so that it does not
+        run beside its replacement. Return what went wrong, or an empty string.
+        """
+        self._backend.set_stage(Stage.DRAINING)
+        refusal = ""
+        for _ in range(STOP_ATTEMPTS if has_engine else 0):
+            try:
+                await self._stop_signal.stop(self.container, self._grace)
+            except SwarmError as error:
+                log.warning("task.leftover", task=self.task.id, reason=str(error))
+                refusal = str(error)
+            if not self._may_run:
+                return refusal
+        with self._cleaning_up():
+            if await self._stop_signal.stop_directly(self.container, self._grace):
+                return refusal
+        return refusal or "the container was killed and disconnected, but has not exited yet"
 
     async def _give_up(self, reason: str) -> None:
         """End a task without its engine, so that it is replaced like one on a node that is down.
@@ -220,39 +224,38 @@ class ServiceTask:
         self.is_stray.set(True)
         if self._should_stop:
             with self._cleaning_up():
-                await self._drain(asyncio.get_running_loop().create_future())
-        self._networks.set_stage(self._id, Stage.DRAINING)
-        if not await self._stop_signal.stop_directly(self.container, self._grace):
-            reason += "; the container was killed and disconnected, but has not exited yet"
-        self._withdraw()
+                await self._backend.drain(asyncio.get_running_loop().create_future())
+        if problem := await self._stop(has_engine=False):
+            reason += f"; {problem}"
+        self._backend.withdraw()
         self._report(TaskState.SHUTDOWN, reason)
         with self._cleaning_up():
-            await self._networks.detach_container(self._id)  # its addresses go to other tasks
+            await self._backend.detach()  # its addresses go to other tasks
 
     async def _stop_stray(self) -> None:
         """Stop the container of a task that was given up, as soon as its runtime responds."""
-        self._networks.set_stage(self._id, Stage.DRAINING)
+        self._backend.set_stage(Stage.DRAINING)
         try:
             observed = await self.container.observe(patient=True)
             if observed is not None and observed.state is State.CREATED:
                 await self._delete_container()
             elif observed is not None and not observed.state.over:
-                await self._stop_signal.stop(self.container, self._grace)
+                await self._stop()
+            elif observed is not None and observed.exit_code == 0 and self._was_given_up:
+                self.report_container()  # A keeper sees an exit, but not its code.
         except SwarmError as error:
             log.warning("task.leftover", task=self.task.id, reason=str(error))
-            await self._stop_despite_errors()
+            await self._stop()
         with self._cleaning_up():
             await self._disconnect()
         self.is_stray.set(False)
 
-    async def _stop_despite_errors(self) -> None:
-        """Stop the command without the engine, which may have refused to find or stop it.
-
-        It would otherwise keep running beside its replacement.
-        """
-        if self._may_run:
-            with self._cleaning_up():
-                await self._stop_signal.stop_directly(self.container, self._grace)
+    @property
+    def _was_given_up(self) -> bool:
+        """Whether the task is recorded as shut down, although it never got a stop signal."""
+        status = self.task.status
+        is_lost = status.state is TaskState.SHUTDOWN and bool(status.err)
+        return is_lost and not self._stop_signal.was_sent
 
     @property
     def _may_run(self) -> bool:
@@ -266,10 +269,7 @@ class ServiceTask:
 
         The report follows the stop, because it makes the managers start a replacement.
         """
-        self._networks.set_stage(self._id, Stage.DRAINING)
-        with self._cleaning_up():
-            await self.container.stop(self._grace)
-        await self._stop_despite_errors()
+        await self._stop()
         await self._end(TaskState.FAILED, reason)
 
     async def _end(self, state: TaskState, reason: str = "") -> None:
@@ -277,22 +277,18 @@ class ServiceTask:
 
         The report comes first, because the clean-up needs the data plane, which may be stalled.
         """
-        self._withdraw()
+        self._backend.withdraw()
         self._report(state, reason)
         with self._cleaning_up():
             await self._disconnect()
 
     async def _end_unstarted(self, state: TaskState, reason: str = "") -> None:
         """Report the end of a task whose command has never run, and then delete its container."""
-        self._withdraw()
+        self._backend.withdraw()
         self._report(state, reason, has_container=False)
+        await self._networks.started()
         with self._cleaning_up():
             await self._delete_container()
-
-    def _withdraw(self) -> None:
-        """Stop announcing the task, and free its host ports for a replacement on this node."""
-        self._networks.withdraw(self._networks.attachments(self._id))
-        self._networks.clients.remove_task(self.task.id)
 
     async def delete(self) -> None:
         """Delete the task's container and endpoints, and stop reporting it."""
@@ -315,19 +311,18 @@ class ServiceTask:
         observed = await self._retry_while_serving(self._find_container)
         if observed is not None and observed.state is not State.CREATED:
             self._message = MESSAGES[TaskState.RUNNING]
-            if observed.state is State.RUNNING:
-                if not self._should_stop and not observed.unhealthy:
-                    self._networks.confirm(self._id)
-                await self._retry_while_serving(
-                    lambda: self._networks.clients.add_task(self.task, is_running=True)
-                )
-                await self.container.resume()
+            self._lacks_networks = self._networks.running is None
+            if observed.state is State.RUNNING and not self._lacks_networks:
+                await self._resume(observed)
             return True
+        self._is_new = True
         state = self.task.status.state
         if TaskState.STARTING <= state < TaskState.COMPLETE:
             reason = explain_absence(self.task.status, observed)
             await self._end_unstarted(TaskState.FAILED, reason)
             return False
+        if self._networks.running is None:
+            await self._unless_stopping(self._networks.started())
         if observed is not None:
             await self._delete_container()  # an earlier agent may have left it half set up
         if state >= TaskState.COMPLETE:
@@ -342,7 +337,7 @@ class ServiceTask:
             await self._end_unstarted(TaskState.SHUTDOWN)
             return False
         try:
-            await self._networks.clients.add_task(self.task)
+            await self._networks.require().clients.add_task(self.task)
             await self.container.connect()
         except SwarmError as error:
             await self._reject(error)
@@ -355,6 +350,14 @@ class ServiceTask:
             return False
         self._message = MESSAGES[TaskState.RUNNING]  # Kept even if the task ends at once.
         return True
+
+    async def _resume(self, observed: Observed) -> None:
+        """Take over the endpoints and ports of a container that an earlier agent has started."""
+        if not self._should_stop and not observed.unhealthy:
+            self._backend.confirm()
+        clients = self._networks.require().clients
+        await self._retry_while_serving(lambda: clients.add_task(self.task, is_running=True))
+        await self.container.resume()
 
     async def _find_container(self) -> Observed | None:
         """Return the state of a container that an earlier agent created for this task, if any.
@@ -402,7 +405,7 @@ class ServiceTask:
         log.warning("task.rejected", task=self.task.id, reason=str(error))
         await self._end_unstarted(TaskState.REJECTED, str(error))
 
-    async def _unless_stopping(self, work: Awaitable[None]) -> bool:
+    async def _unless_stopping(self, work: Awaitable[object]) -> bool:
         """Await ``work``, but cancel it and return False if the task must stop first."""
         return await first_of(work, self._changes.until(lambda: self._should_stop)) == 0
 
@@ -412,7 +415,8 @@ class ServiceTask:
         """Serve until the task ends, repeating the readiness checks after each restart."""
         while True:
             try:
-                await self._unless_stopping(self._become_healthy())
+                if not self._lacks_networks:
+                    await self._unless_stopping(self._become_healthy())
                 return await self._finish()
             except ContainerRestartedError:
                 log.info("task.restarted", task=self.task.id)
@@ -450,116 +454,36 @@ class ServiceTask:
             return not (is_ending or observed is None or observed.state.over or observed.unhealthy)
 
         # An engine removes the endpoints of a crashed command before it reports the crash.
-        is_new = self._stage() in {Stage.STARTING, None} and overlays(self.task)
+        is_new = self._backend.stage() in {Stage.STARTING, None} and overlays(self.task)
         while is_new and is_well():
-            listens = await self._check_listening()
-            if listens or self._is_overdue(loop.time() - began):
+            listens = await self._backend.check_listening()
+            if listens or self._backend.is_overdue(loop.time() - began):
                 if not listens:
                     await self.container.observe(patient=True)  # check that it is still running
-                await self._check_ipv6()
+                await self._backend.check_ipv6()
                 if is_well():
-                    self._announce_portless()
-                    self._networks.set_stage(self._id, Stage.SERVING)
+                    self._backend.announce_portless()
+                    self._backend.set_stage(Stage.SERVING)
                 break
-            if not is_reported and is_well() and self._is_like_portless_peers():
-                self._announce_portless()
+            if not is_reported and is_well() and self._backend.is_like_portless_peers():
+                self._backend.announce_portless()
                 self.report_container()
                 is_reported = True
-            self._networks.announce_names(self._id)
+            self._backend.announce_names()
             await self._changes.changed(self._timing.poll)  # the kernel does not report a listen()
         if is_well() and not is_reported:
             self.report_container()
 
-    async def _check_listening(self) -> bool:
-        """Return whether the task listens. If so, it is never again announced as portless."""
-        attachments = self._networks.attachments(self._id)
-        if not attachments:
-            return False
-        ports = spec.target_ports(self.task)
-        versions = await asyncio.to_thread(self._listening, attachments[0].netns, ports)
-        if versions:
-            self._has_listened = True
-            self._networks.set_portless(self._id, "")
-        return bool(versions)
-
-    @cached_property
-    def _digest(self) -> str:
-        return spec.spec_digest(self.task)
-
-    @property
-    def _may_be_portless(self) -> bool:
-        """Whether the task publishes no port, and has not been seen listening."""
-        endpoint = self.task.endpoint
-        return not self._has_listened and not (endpoint and endpoint.ports)
-
-    @property
-    def _is_portless(self) -> bool:
-        """Whether the task is announced as one that listens on no port."""
-        service = self._service_config()
-        return service is not None and bool(service.portless)
-
-    def _is_like_portless_peers(self) -> bool:
-        """Return whether another task runs this spec without listening, and none listens.
-
-        A changed spec may crash or listen. A peer that listens may be the task's predecessor, which
-        has to serve until this one does.
-        """
-        if not self._may_be_portless:
-            return False
-        return self._networks.has_only_portless_peers(self._id, self._digest)
-
-    def _announce_portless(self) -> None:
-        if self._may_be_portless:
-            self._networks.set_portless(self._id, self._digest)
-
-    async def _check_sockets(self, *, is_late: bool) -> bool:
-        """Announce changes to a running task's sockets. Return whether checking can stop."""
-        if not self._may_be_portless or not overlays(self.task):
-            return await self._check_ipv6()
-        await self._check_listening()
-        self._announce_portless()  # an earlier agent may not have done so
-        return self._has_listened or is_late
-
-    async def _check_ipv6(self) -> bool:
-        """Announce the mesh's ports that accept only IPv4. Return whether checking can stop.
-
-        A server may open its ports, or its sockets for the two IP versions, at different times.
-        """
-        for attachment in self._networks.attachments(self._id):
-            in_mesh = attachment.service is not None and attachment.service.ports
-            if in_mesh and any(ip.version == 6 for ip in attachment.ips):
-                ports = spec.target_ports(self.task)
-                found = await asyncio.to_thread(versions_by_port, attachment.netns, ports)
-                ipv4_ports = [port for port, versions in found.items() if versions == {4}]
-                self._networks.set_ipv4_ports(self._id, ipv4_ports)
-                return all(6 in versions for versions in found.values())
-        return True
-
-    def _is_overdue(self, seconds: float) -> bool:
-        """Return whether to stop waiting for the task to listen, and treat it as running."""
-        if seconds <= self._timing.listen:
-            return False
-        if seconds > self._timing.takeover or not spec.target_ports(self.task):
-            return True
-        return not self._networks.has_other_backends(self._id, in_slot=True)
-
-    def _service_config(self) -> ServiceConfig | None:
-        for attachment in self._networks.attachments(self._id):
-            if attachment.service is not None:
-                return attachment.service
-        return None
-
-    def _stage(self) -> Stage | None:
-        service = self._service_config()
-        return None if service is None else service.stage
-
     async def _finish(self) -> None:
         """Serve until the command exits, becomes unhealthy, or is shut down by the manager."""
+        problem = ""
         ended: asyncio.Future[None] = asyncio.ensure_future(self.container.wait())
         ended.add_done_callback(lambda _: self._changes.notify())
         try:
             is_over = self._changes.until(lambda: ended.done() or self._should_stop)
-            await first_of(self._keep_announced(ended), is_over)
+            await first_of(is_over, self._keep_announced(ended))
+            if not self._may_run:  # Its own outcome counts, even if it should stop by now.
+                await asyncio.wait((ended,), timeout=self._timing.retry)
             stopping = not ended.done()
             if ended.done():
                 await ended
@@ -568,11 +492,14 @@ class ServiceTask:
             if unhealthy:  # the command still runs
                 ended = asyncio.get_running_loop().create_future()
             if stopping or unhealthy:
-                await self._drain(ended)
-                await self._stop_signal.stop(self.container, self._grace)
+                with self._cleaning_up():
+                    await self._backend.drain(ended)
+                problem = await self._stop()
         finally:
             ended.cancel()
-        if stopping:
+        if problem:
+            await self._end(TaskState.FAILED, problem)
+        elif stopping:
             await self._end(TaskState.SHUTDOWN)
         elif unhealthy:
             output = observed.health_output if observed else ""
@@ -583,60 +510,25 @@ class ServiceTask:
                 cause = f"task: non-zero exit ({code}): {cause}"
             await self._end(TaskState.FAILED, f"{cause}\n{output}".strip())
         else:
-            self._withdraw()
+            self._backend.withdraw()
             self.report_container()
             with self._cleaning_up():
                 await self._disconnect()
 
     async def _keep_announced(self, ended: asyncio.Future[None]) -> None:
         """Announce the task, and then changes to its labels and sockets, until cancelled."""
+        if self._lacks_networks:
+            await self._networks.started()
+            raise ResumeAgainError
         await self._announce(ended)
         rechecks = Backoff(self._timing.poll, self._timing.recheck)
         late_at = time.monotonic() + self._timing.portless
         is_settled = False
         while True:
-            self._networks.set_balancing(self._id, spec.balancing_options(self.task))
+            self._backend.announce_balancing()
             await self._changes.changed(None if is_settled else rechecks.failed())
             is_late = time.monotonic() > late_at
-            is_settled = is_settled or await self._check_sockets(is_late=is_late)
-
-    async def _drain(self, ended: asyncio.Future[None]) -> None:
-        """Send new connections to other backends, and wait until the existing ones have ended.
-
-        Without another backend, waiting would only prolong the outage. In that case, wait only if
-        the label ``overswarm.grace`` is set.
-        """
-        container_id = self._id
-        timing = self._timing
-        attachments = self._networks.attachments(container_id)
-        if not any(
-            attachment.service is not None and attachment.service.service_id
-            for attachment in attachments
-        ):
-            return
-        configured_grace = spec.balancing_options(self.task).grace
-        loop = asyncio.get_running_loop()
-
-        def worthwhile() -> bool:
-            return configured_grace is not None or self._networks.has_other_backends(container_id)
-
-        deadline = loop.time() + timing.successor
-        while not worthwhile() and not ended.done() and loop.time() < deadline:
-            await asyncio.wait((ended,), timeout=timing.poll)
-        self._networks.set_stage(container_id, Stage.DRAINING)
-        if not worthwhile():
-            return
-        started = loop.time()
-        await asyncio.wait((ended,), timeout=timing.propagation)
-        drain_seconds = timing.drain if configured_grace is None else configured_grace
-        deadline = started + timing.propagation + drain_seconds
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline):  # Counting may hang with the data plane.
-                while not ended.done() and worthwhile():
-                    if not await self._networks.count_connections(container_id):
-                        break
-                    await asyncio.wait((ended,), timeout=timing.propagation / 8)
-        log.info("task.drained", task=self.task.id, seconds=round(loop.time() - started, 1))
+            is_settled = is_settled or await self._backend.check_sockets(is_late=is_late)
 
     @property
     def _grace(self) -> float:
@@ -644,16 +536,17 @@ class ServiceTask:
 
     async def _disconnect(self) -> None:
         """Release the network resources of an exited container, but keep its log."""
-        self._withdraw()
-        await self._networks.detach_container(self._id)
+        await self._networks.started()
+        self._backend.withdraw()
+        await self._backend.detach()
         await self.container.disconnect()
 
     # -- container and reports ------------------------------------------------------------------
 
     async def _delete_container(self) -> None:
-        await self._networks.detach_container(self._id)
+        await self._backend.detach()
         await self.container.remove()
-        self._networks.clients.remove_task(self.task.id)
+        self._backend.withdraw()
 
     def report_container(self) -> None:
         """Report to the managers that the container is running, or how it has exited."""
@@ -666,7 +559,9 @@ class ServiceTask:
             is_other = known is not None and (known.container_id, known.pid) != process
             # After a restart of the agent, managers know it already.
             is_news = self.task.status.state is not TaskState.RUNNING or is_other
-            if is_news and (self._stage() is not Stage.STARTING or self._is_portless):
+            if is_news and (
+                self._backend.stage() is not Stage.STARTING or self._backend.is_portless
+            ):
                 self._report(TaskState.RUNNING)
         elif self._stop_signal.was_sent:
             self._report(TaskState.SHUTDOWN)
@@ -678,7 +573,7 @@ class ServiceTask:
 
         Such a task is reported as running late or never, so managers cannot measure this.
         """
-        if self._healthy_at is None or not self._may_be_portless:
+        if self._healthy_at is None or not self._backend.may_be_portless:
             return None
         return time.monotonic_ns() - self._healthy_at
 
@@ -686,7 +581,7 @@ class ServiceTask:
         observed = self.container.observed if has_container else None
         container = container_status(observed) if state >= TaskState.STARTING else None
         ports = () if observed is None else observed.ports
-        attachments = self._networks.attachments(self._id) if state < TaskState.COMPLETE else []
+        attachments = self._backend.attachments() if state < TaskState.COMPLETE else []
         for attachment in attachments:
             ports += tuple(port_config(text, PublishMode.HOST) for text in attachment.published)
         self._state = state

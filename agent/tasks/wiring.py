@@ -16,6 +16,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from agent.engines.detect import TASK_OPTION
+from agent.networks import Networks
 from agent.networks.allocation import allocated_addresses
 from agent.networks.attachment import mac_of
 from agent.networks.expected import INGRESS_INTERFACE, TaskEndpoint
@@ -49,10 +50,13 @@ class Wiring:
 
     def __init__(self, host: ImageHost, task: Task) -> None:
         self._host = host
-        self._networks = host.networks
         self._task = task
         self._key = spec.workload_id(task.id)
         self._namespaces = NetnsDirectory(host.settings.run_dir / "task-netns")
+
+    @property
+    def _networks(self) -> Networks:
+        return self._host.networks.require()
 
     @property
     def _bypassed(self) -> NetworkAttachment | None:

@@ -24,6 +24,7 @@ from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.lifecycle.supervision import first_of
 from agent.linux.init_process import InitProcess
+from agent.networks.current import CurrentNetworks
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
 from agent.tasks.container import ContainerLostError, LogOptions, TaskContainer
@@ -32,7 +33,8 @@ from agent.tasks.image import ImageContainer
 from agent.tasks.outage import OutageGuard
 from agent.tasks.restart import RestartWatch
 from agent.tasks.stop_signal import StopSignal
-from agent.tasks.task import ServiceTask, TaskTiming
+from agent.tasks.task import ServiceTask
+from agent.tasks.timing import TaskTiming
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import PreconditionError, UnavailableError
 from swarm.model import Task, TaskSpec, TaskState, TaskStatus, Version
@@ -220,7 +222,7 @@ async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
             settings=Options(run_dir=tmp_path, state_dir=tmp_path, hostname="w1"),
             node_id="n1",
             session=SimpleNamespace(heartbeat_period=5.0, phase=SessionPhase.ACTIVE),
-            networks=networks,
+            networks=CurrentNetworks(networks),
             plugins=Plugins(tmp_path, tmp_path, engine, str),
             engine=engine,
             images=None,

@@ -3,6 +3,9 @@
 Import this module before the simulation, in a process of its own.
 """
 
+from agent.engines import parts
+from agent.engines.parts import EngineParts
+from agent.networks import NetworkService
 from manager.process import components
 from manager.process.manager import Components
 from manager.rpc.services import manager_services
@@ -15,4 +18,10 @@ def _components(*, select_services, **others):
     return Components(services=services, **others)
 
 
+def _engine_parts(*, find_empty, **others):
+    NetworkService.__init__.__kwdefaults__["find_empty"] = find_empty
+    return EngineParts(**others)
+
+
+parts.EngineParts = _engine_parts
 components.Components = _components

@@ -16,7 +16,6 @@ from agent.engines.plugins import Plugins
 from agent.member.member import Member
 from agent.member.parts import MemberParts
 from agent.member.restored_manager import RestoreWatcher
-from agent.networks import NetworkService
 from agent.nft.writer import TableWriter
 from agent.places import ContainerNetns
 from agent.tasks.runner import TaskRunner
@@ -145,12 +144,17 @@ async def _follow_host(member):
     await asyncio.Future()
 
 
+def _require_namespaces():
+    """Every simulated host can create them."""
+
+
 _ENGINE_PARTS = EngineParts(
     load_docker=engine_client.load_docker,
     root_of=engine_client.root_of,
     serve_driver=engine_client.serve_driver,
     await_link=engine_client.await_link,
     processes=containers.Process,
+    find_empty=containers.empty_namespaces,
 )
 _MEMBER_PARTS = MemberParts(
     load_credentials=_load_credentials,
@@ -161,12 +165,11 @@ _MEMBER_PARTS = MemberParts(
     gossip=GossipService,
     order_listener=order_listener,
     dataplane=Dataplane,
-    networks=partial(NetworkService, find_empty=containers.empty_namespaces),
     flows=Absent,
     engine=partial(HostEngine, parts=_ENGINE_PARTS),
     plugins=partial(Plugins, cni_server=_Cni, cni_service=_Cni),
     task_runner=partial(TaskRunner, listening=containers.listening_versions),
-    require_namespaces=lambda: None,
+    require_namespaces=_require_namespaces,
     routes_label=lambda *_: "",
     host_stays_up=lambda: True,
 )

@@ -11,6 +11,9 @@ from agent.linux import privileges
 from support.control_plane import daemon_faults as faults
 from support.control_plane import rules
 
+_NEEDED_BY_NEW_TASKS = "_Records._read"
+"""A read that the start does not await. New tasks wait for it, as for any disk that hangs."""
+
 
 def can_rewrite_headers():
     return True
@@ -51,7 +54,7 @@ def _steps_of_start(world, host):
     host.blocking.called.clear()
     host.agent.start()
     world.require_within(5, lambda: host.agent.is_gossiping, step=0.001)
-    steps = sorted(host.blocking.called)
+    steps = sorted(host.blocking.called - {_NEEDED_BY_NEW_TASKS})
     world.run(2)
     return steps
 

@@ -33,6 +33,7 @@ from agent.gossip.records import (
 from agent.networks import AttachRequest, Networks, NetworkService, ServiceConfig
 from agent.networks.files import NetworkFiles
 from agent.places import HOST
+from agent.runtime.watcher import ContainerWatcher
 from agent.watched import Changes
 from swarm import model
 from swarm.errors import (
@@ -388,6 +389,7 @@ class SampleNode:
         self.dns = FakeDns(self.log)
         self.names = self.dns.names
         self.node: model.Node | None = None
+        self.engine = None
         self.empty_namespaces: set[str] = set()
         for number in (1, 2):
             self.session.networks[f"backend{number}"] = network(number)
@@ -401,12 +403,12 @@ class SampleNode:
             dns=self.dns,
             run_dir=self.path,
             node=self.node,
-            find_empty=lambda _: set(self.empty_namespaces),
+            watcher=ContainerWatcher(self.engine, find_empty=lambda _: self.empty_namespaces),
         )
         networks = self.service.networks
         self.balancer = networks.local.balancer
         self.session.assigned = self.service.events.task_assigned
-        async with asyncio.timeout(10), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             running = group.create_task(self.service.run())
             await networks.local.restored.wait()
             if gossip:

@@ -15,12 +15,12 @@ from support.samples.networks import SampleNode, network, published
 from support.waiting import until
 
 from agent.engines import driver as module
-from agent.engines import ended_containers
 from agent.engines.detect import TASK_OPTION
 from agent.engines.docker import Container
 from agent.engines.driver import Driver
 from agent.engines.host import EngineState, HostEngine, Phase
 from agent.networks import NetnsOwner, Networks, NetworksGate
+from agent.networks.unconfirmed import CATCH_UP
 from agent.tasks.endpoints import task_endpoints
 from swarm.docker.client import EngineError
 from swarm.errors import (
@@ -345,23 +345,24 @@ def test_a_namespace_is_found_after_a_restart_of_dockerd(root: str, moved: str) 
 
 @pytest.mark.parametrize("has_ended", [False, True])
 async def test_after_an_outage_the_engine_decides_about_a_container_without_a_process(
-    world, monkeypatch, has_ended
+    world, virtual_clock, has_ended
 ):
-    monkeypatch.setattr(ended_containers, "INTERVAL", 0)
-    monkeypatch.setattr(ended_containers, "CATCH_UP", 0)
-    host = HostEngine(None)
-    async with engine(world) as dockerd, asyncio.TaskGroup() as group:
+    host = world.engine = HostEngine(None)
+    world.empty_namespaces = {SANDBOX}
+    async with engine(world) as dockerd:
         await dockerd.run()
-        hide = ended_containers.hide_ended_containers(host, dockerd.networks, lambda paths: paths)
-        hiding = group.create_task(hide)
+        await asyncio.sleep(5)
+        assert published(world), "the first connection to the engine is no outage"
+        host.state.set(EngineState(phase=Phase.DOWN))
         await until(lambda: published(world) is None)
         assert world.gossip.entries, "its address stays reachable"
         if has_ended:
             await dockerd.call("NetworkDriver.Leave", EndpointID=ENDPOINT)
         host.state.set(EngineState(phase=Phase.UP))
-        await asyncio.sleep(0.05)
-        await until(lambda: (published(world) is None) is has_ended)
-        hiding.cancel()
+        await asyncio.sleep(CATCH_UP - 2)
+        assert published(world) is None
+        await asyncio.sleep(4)
+        assert (published(world) is None) is has_ended
 
 
 def fail_at_first(monkeypatch, owner, name, error, times):

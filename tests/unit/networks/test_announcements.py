@@ -21,9 +21,11 @@ from support.waiting import until
 
 from agent.gossip import ChangeKind, MemberState
 from agent.gossip.records import EndpointRecord
-from agent.networks import Stage, adopted, exchange
+from agent.networks import Stage
 from swarm.errors import HostError
 from swarm.model import NetworkAttachment, Task, TaskState, TaskStatus
+
+pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 NETNS = request().netns
 
@@ -168,10 +170,8 @@ async def test_an_address_is_detached_before_the_next_task_gets_it(world):
 
 
 @pytest.fixture
-async def restarted(world, monkeypatch):
+async def restarted(world):
     """A node whose earlier agent has left a serving task."""
-    monkeypatch.setattr(adopted, "MANAGER_WAIT", 0)
-    monkeypatch.setattr(adopted, "REVIEW_INTERVAL", 0.001)
     async with world.start() as networks:
         await serving(networks)
     return world.restarted()
@@ -215,7 +215,7 @@ async def test_a_task_without_a_process_stays_hidden_when_its_namespace_disappea
     restarted.empty_namespaces = {NETNS}
     async with gossiping(restarted):
         restarted.empty_namespaces = set()
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(10)
         assert not restarted.gossip.entries
 
 
@@ -256,22 +256,19 @@ def remote_task(name, kind="create"):
 async def test_without_a_manager_a_task_gives_way_to_its_replacement_once(restarted):
     async with gossiping(restarted) as networks:
         networks.local.entry_changed(remote_task("web.2.t2"))
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(10)
         assert is_backend(restarted)
         networks.local.entry_changed(remote_task("web.1.t2"))
         await until(lambda: not is_backend(restarted))
         networks.local.entry_changed(remote_task("web.1.t2", "delete"))
         await until(lambda: is_backend(restarted))
         networks.local.entry_changed(remote_task("web.1.t2"))
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(10)
         assert is_backend(restarted)
 
 
 @pytest.mark.parametrize("is_withdrawn", [False, True])
-async def test_a_returning_nodes_backends_remain_a_fallback_at_first(
-    world, monkeypatch, is_withdrawn
-):
-    monkeypatch.setattr(exchange, "RETURN_HOLD", 0.01)
+async def test_a_returning_nodes_backends_remain_a_fallback_at_first(world, is_withdrawn):
     async with world.start() as networks:
         await networks.attach(request())
         rows = networks.local.by_id[network().id].endpoints.rows
@@ -285,7 +282,7 @@ async def test_a_returning_nodes_backends_remain_a_fallback_at_first(
         assert rows["k"].is_fallback
         if is_withdrawn:
             networks.local.entry_changed(replace(backend, kind=ChangeKind.DELETE))
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(10)
             assert "k" not in rows
         else:
             await until(lambda: not rows["k"].is_fallback)
@@ -301,8 +298,7 @@ def lose_backend(world, networks):
     return backend
 
 
-async def test_an_absent_nodes_backend_remains_a_fallback_across_a_restart(world, monkeypatch):
-    monkeypatch.setattr(exchange, "RETURN_HOLD", 0.01)
+async def test_an_absent_nodes_backend_remains_a_fallback_across_a_restart(world):
     async with world.start() as networks:
         await networks.attach(request())
         backend = lose_backend(world, networks)
@@ -351,15 +347,14 @@ async def test_a_task_without_a_process_is_no_backend_while_the_kernel_is_adopte
         assert names == [None]
 
 
-async def test_a_node_that_stops_again_right_after_its_return_stays_a_fallback(world, monkeypatch):
-    monkeypatch.setattr(exchange, "RETURN_HOLD", 0.001)
+async def test_a_node_that_stops_again_right_after_its_return_stays_a_fallback(world):
     async with world.start() as networks:
         await networks.attach(request())
         rows = networks.local.by_id[network().id].endpoints.rows
         backend = lose_backend(world, networks)
         world.gossip.states["other"] = MemberState.SUSPECT
         networks.local.entry_changed(replace(backend, has_returned=True))
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(10)
         assert rows["k"].is_fallback
         world.gossip.states["other"] = MemberState.ALIVE
         await until(lambda: not rows["k"].is_fallback)

@@ -19,17 +19,18 @@ from agent.config import Options
 from agent.engines.host import EngineState, HostEngine, Phase
 from agent.engines.plugins import Plugins
 from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
+from agent.networks.current import CurrentNetworks
 from agent.ports.allowlist_filter import ClientFilter
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
 from agent.session.events import SessionPhase
-from agent.tasks import stop_signal, stranded
+from agent.tasks import stop_signal
 from agent.tasks.container import Observed
 from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
 from agent.tasks.runner import TaskRunner
 from agent.tasks.spec import spec_digest, workload_id
-from agent.tasks.task import TaskTiming
-from agent.watched import Changes, Watched
+from agent.tasks.timing import TaskTiming
+from agent.watched import Changes
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.errors import ConflictError, HostError, NotFoundError
@@ -45,6 +46,7 @@ from swarm.model import (
     TaskState,
     TaskStatus,
 )
+from swarm.timing import DATAPLANE_TIMEOUT
 
 ID = workload_id("t1")
 FAST = TaskTiming(listen=0.05, poll=0.001, propagation=0.01, successor=0.01, drain=0.1, grace=0.2)
@@ -113,7 +115,6 @@ class FakeNetworks:
     hangs: bool = False
     is_stalled: bool = False
     withdrawn: set[str] = field(default_factory=set)
-    unconfirmed: frozenset[str] = frozenset()
     confirmed: list[str] = field(default_factory=list)
     clients: Any = field(default_factory=lambda: create_autospec(ClientFilter, instance=True))
 
@@ -269,7 +270,7 @@ class RunnerRig:
             settings=Options(run_dir=nowhere, state_dir=nowhere, hostname="w1"),
             node_id="n1",
             session=self.session,
-            networks=self.networks,
+            networks=CurrentNetworks(self.networks),
             plugins=Plugins(nowhere, nowhere, engine, str),
             engine=engine,
             images=None,
@@ -284,7 +285,7 @@ class RunnerRig:
             timing=replace(FAST, drain=60) if 0 < self.networks.busy < 10 else FAST,
             listening=self.listening,
         )
-        async with asyncio.timeout(10), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             running = group.create_task(runner.run())
             yield runner
             running.cancel()
@@ -553,16 +554,15 @@ async def test_a_task_that_never_ran_is_reported_before_its_removal(world, state
     [("runtime", "create", "PREPARING"), ("networks", "attach_task", "READY")],
 )
 async def test_a_start_that_meets_a_stall_is_given_up_once_managers_can_replace_it(
-    world, monkeypatch, part, step, state
+    world, virtual_clock, part, step, state
 ):
-    monkeypatch.setattr("agent.tasks.task.STALL_POLL", 0.001)
     setattr(getattr(world, part), step, lambda *_: asyncio.Future())
     world.networks.hangs = world.networks.is_stalled = True
     world.session.phase = None
     async with world.start():
         world.assign(task())
         await world.reached(state)
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(10)
         assert world.session.log[-1].state.name == state
         world.session.phase = SessionPhase.ACTIVE
         await world.reached("SHUTDOWN")
@@ -570,33 +570,39 @@ async def test_a_start_that_meets_a_stall_is_given_up_once_managers_can_replace_
 
 
 @pytest.fixture
-async def is_stuck(world, monkeypatch, tmp_path):
-    """Watch stranded tasks, and yield a switch for whether the networks are stuck."""
-    monkeypatch.setattr(stranded, "PATIENCE", 0.001)
-    monkeypatch.setattr(stranded, "INTERVAL", 0.001)
-    world.host.settings = replace(world.host.settings, run_dir=tmp_path)
-    switch = Watched(value=False)
-    tasks = stranded.StrandedTasks(
-        session=world.session,
-        engine=world.host.engine,
-        runtime=world.runtime,
-        run_dir=tmp_path,
-        is_stuck=lambda: switch.value,
-        changes=switch,
-    )
-    running = asyncio.create_task(tasks.run())
-    yield switch
-    running.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await running
+def without_networks(world, virtual_clock):
+    """A function that starts an agent whose networks fail. An earlier one may have left a task."""
+
+    @contextlib.asynccontextmanager
+    async def start(*, has_task=False, seconds=DATAPLANE_TIMEOUT + 5, failure="refused"):
+        if has_task:
+            async with world.start():
+                world.assign(task())
+                await world.reached("RUNNING")
+            world.assign(task(status=world.session.log[-1]))
+            world.events.clear()
+        world.host.networks = CurrentNetworks()
+        world.host.networks.waiting_for("the data plane")
+        world.host.networks.set_failure(failure)
+        async with world.start() as runner:
+            await asyncio.sleep(seconds)
+            yield runner
+
+    return start
 
 
+async def start_networks(world):
+    world.host.networks.set_running(world.networks)
+    await asyncio.sleep(5)
+
+
+@pytest.mark.parametrize("failure", ["refused", ""], ids=["failing", "hanging"])
 @pytest.mark.parametrize(
     ("end", "state", "message", "error"),
     [
         (lambda world: world.runtime.end(ID, 0), "COMPLETE", "finished", ""),
         (lambda world: world.runtime.end(ID, 3), "FAILED", "started", "non-zero exit (3)"),
-        (lambda world: world.runtime.workloads.clear(), "FAILED", "started", "disappeared"),
+        (lambda world: world.remove("t1"), "SHUTDOWN", "shutdown", ""),
         (
             lambda world: world.assign(task(desired_state=TaskState.SHUTDOWN)),
             "SHUTDOWN",
@@ -606,73 +612,90 @@ async def is_stuck(world, monkeypatch, tmp_path):
     ],
     ids=["success", "failure", "removal", "order"],
 )
-async def test_the_end_of_a_stranded_task_is_reported(world, is_stuck, end, state, message, error):
-    async with world.start():
-        world.assign(task())
-        await world.reached("RUNNING")
-    world.assign(task(status=world.session.log[-1]))
-    is_stuck.set(True)
-    await asyncio.sleep(0.02)
-    assert world.session.states == RAN
-    end(world)
-    await world.reached(state)
-    assert world.session.log[-1].message == message
-    assert error in world.session.log[-1].err
-    assert world.events.count("stop") == (state == "SHUTDOWN")
+async def test_a_task_ends_without_networks(
+    world, without_networks, failure, end, state, message, error
+):
+    async with without_networks(has_task=True, failure=failure):
+        assert world.session.states == RAN
+        end(world)
+        await world.reached(state)
+        assert world.session.log[-1].message == message
+        assert error in world.session.log[-1].err
+        await start_networks(world)
+        assert world.events.count("stop") == (state == "SHUTDOWN")
+        assert not world.networks.held
+        assert not world.networks.confirmed
 
 
-async def test_a_stranded_task_that_was_given_up_never_starts(world, is_stuck):
+async def test_a_missing_container_is_reported_without_networks(world, without_networks):
+    world.assign(task(status=TaskStatus(state=TaskState.RUNNING, timestamp=time.time_ns())))
+    async with without_networks():
+        assert "disappeared" in world.session.log[-1].err
+
+
+async def test_a_task_continues_when_the_networks_start_late(world, without_networks):
+    async with without_networks(has_task=True):
+        await start_networks(world)
+        assert world.networks.confirmed == [ID]
+        assert not world.events
+        world.runtime.end(ID, 0)
+        await world.reached("COMPLETE")
+
+
+async def test_a_stop_waits_for_networks_that_start_normally(world, without_networks):
+    async with without_networks(has_task=True, seconds=1, failure=""):
+        world.assign(replace(world.session.task("t1"), desired_state=TaskState.SHUTDOWN))
+        await asyncio.sleep(5)
+        await start_networks(world)
+        assert world.events == ["draining", "stop", "detach"]
+
+
+@pytest.mark.parametrize("failure", ["refused", ""], ids=["failing", "starting"])
+async def test_leaving_removes_the_tasks_without_networks(world, without_networks, failure):
+    async with without_networks(has_task=True, seconds=1, failure=failure) as runner:
+        await runner.leave()
+        await start_networks(world)
+        assert not world.runtime.workloads
+
+
+async def test_a_task_that_was_given_up_without_networks_never_starts(world, without_networks):
     world.session.phase = None
     world.assign(task())
-    is_stuck.set(True)
-    await asyncio.sleep(0.02)
-    assert not world.session.log, "nothing could replace it"
-    world.session.phase = SessionPhase.ACTIVE
-    await world.reached("SHUTDOWN")
-    assert world.session.log.pop().err == "the node's networks could not start"
-    is_stuck.set(False)
-    async with world.start():  # The managers have not answered yet.
+    async with without_networks():
+        assert not world.session.log, "nothing could replace it"
+        world.session.phase = SessionPhase.ACTIVE
         await world.reached("SHUTDOWN")
+        assert world.session.log[-1].err == "the node's networks could not start"
+        await start_networks(world)  # The managers have not answered yet.
     assert not world.events
 
 
-async def test_a_stranded_task_is_not_scaled_away_while_other_nodes_would_use_it(world, is_stuck):
+async def test_a_task_that_would_not_be_replaced_waits_for_the_networks(world, without_networks):
+    never = specs_pb2.RestartPolicy(condition=specs_pb2.RESTART_CONDITION_NONE)
+    world.assign(task(spec=replace(task().spec, restart=never.SerializeToString())))
+    async with without_networks():
+        assert not world.session.log
+        world.networks.is_stalled = True
+        await start_networks(world)
+    assert world.session.states == RAN
+
+
+async def test_a_brief_failure_of_the_networks_costs_no_task(world, without_networks):
+    world.assign(task())
+    async with without_networks(seconds=DATAPLANE_TIMEOUT - 1):
+        await start_networks(world)
+    assert world.session.states == RAN
+
+
+async def test_an_exit_that_came_before_the_order_to_stop_keeps_its_outcome(world, virtual_clock):
     async with world.start():
         world.assign(task())
         await world.reached("RUNNING")
-    running = task(status=world.session.log[-1])
-    world.runtime.workloads[workload_id("t2")] = world.runtime.get(ID)
-    world.assign(replace(running, id="t2", slot=2))
-    world.assign(replace(running, desired_state=TaskState.REMOVE))
-    is_stuck.set(True)
-    await asyncio.sleep(0.02)
-    assert "stop" not in world.events
-    world.assign(replace(running, id="t2", slot=2, desired_state=TaskState.REMOVE))
-    await until(lambda: world.events.count("stop") == 2)
-
-
-async def test_a_task_that_would_not_be_replaced_waits_for_the_networks(world, is_stuck):
-    never = specs_pb2.RestartPolicy(condition=specs_pb2.RESTART_CONDITION_NONE)
-    world.assign(task(spec=replace(task().spec, restart=never.SerializeToString())))
-    is_stuck.set(True)
-    await asyncio.sleep(0.02)
-    assert not world.session.log
-    is_stuck.set(False)
-    world.networks.is_stalled = True
+    world.runtime.end(ID, 0)
+    world.assign(task(status=world.session.log[-1], desired_state=TaskState.SHUTDOWN))
     async with world.start():
-        await world.reached("RUNNING")
-    assert world.session.states == RAN
-
-
-async def test_a_brief_failure_of_the_networks_costs_no_task(world, is_stuck, monkeypatch):
-    monkeypatch.setattr(stranded, "PATIENCE", 3600)
-    world.assign(task())
-    is_stuck.set(True)
-    await asyncio.sleep(0.02)
-    is_stuck.set(False)
-    async with world.start():
-        await world.reached("RUNNING")
-    assert world.session.states == RAN
+        await asyncio.sleep(5)
+    assert world.session.states == [*RAN, "COMPLETE"]
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "exit", "order"])
@@ -892,7 +915,9 @@ async def test_a_task_that_the_keeper_has_signalled_is_shut_down(world, monkeypa
     assert not {it.state for it in world.session.log} & {TaskState.COMPLETE, TaskState.FAILED}
 
 
-async def test_a_stop_that_was_interrupted_sends_no_second_signal(world, tmp_path, monkeypatch):
+async def test_a_stop_that_was_interrupted_sends_no_second_signal(
+    world, tmp_path, virtual_clock, monkeypatch
+):
     world.host = replace(world.host, settings=replace(world.host.settings, run_dir=tmp_path))
     world.runtime.ignores_signals = True
     async with world.start():
@@ -900,9 +925,9 @@ async def test_a_stop_that_was_interrupted_sends_no_second_signal(world, tmp_pat
         await world.reached("RUNNING")
         world.assign(task(desired_state=TaskState.SHUTDOWN))
         await until(lambda: world.runtime.graces)
-    monkeypatch.setattr(stop_signal, "POLL", 0.001)
+    monkeypatch.setattr(stop_signal, "KILL_MARGIN", 3600)
     async with world.start():
-        await asyncio.sleep(0.05)  # A second signal would be sent at once.
+        await asyncio.sleep(5)
         world.runtime.end(ID, 0)
         await world.reached("SHUTDOWN")
     assert len(world.runtime.graces) == 1

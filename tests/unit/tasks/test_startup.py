@@ -6,10 +6,10 @@ from datetime import UTC, datetime
 
 import pytest
 
+from agent.engines.health import Health
 from agent.runtime.spec import State
 from agent.tasks.container import Observed
 from agent.tasks.endpoints import task_endpoints
-from agent.tasks.health import Health
 from agent.tasks.own_names import own_hosts
 from agent.tasks.startup import MAX_OUTPUT, MIN_PAUSE, Startup
 from swarm import model

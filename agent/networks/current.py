@@ -1,0 +1,102 @@
+"""Tracks whether this node's networks run, and notices when their start stalls."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from agent.dataplane.stall_watch import StallWatch
+from agent.networks.networks import Networks
+from agent.watched import Changes
+from swarm.errors import UnavailableError
+from swarm.reports.problems import status_message
+
+
+class CurrentNetworks:
+    """This node's networks, for the components that also work without them.
+
+    A start is stalled if it makes no progress for as long as a stalled data plane. Retries after
+    a failure are no progress.
+
+    Args:
+        running: networks that have already started.
+        changed: called when the networks start, end, fail or stall.
+
+    Attributes:
+        running: the networks, or None until they have started.
+        failure: the last error of networks that do not run; empty during their first start.
+    """
+
+    def __init__(
+        self, running: Networks | None = None, changed: Callable[[], None] = lambda: None
+    ) -> None:
+        self.running = running
+        self.failure = ""
+        self._changed = changed
+        self._changes = Changes()
+        self._step = ""
+        self._progress: str | None = None
+        self._watch = StallWatch(lambda: self._progress, self._notify)
+
+    def waiting_for(self, step: str) -> None:
+        """Record what the start waits for next. A stall lasts until the whole start is complete."""
+        self._step = step
+        if self._progress is None or not self._is_troubled:
+            self._progress = step
+        self._watch.start()
+        self._notify()
+
+    def set_running(self, networks: Networks | None) -> None:
+        """Stop timing the start, because it is complete, or the networks have stopped (None)."""
+        self.running = networks
+        self.failure = ""
+        self._progress = None
+        self._watch.stop_if_idle()
+        self._notify()
+
+    def set_failure(self, reason: str) -> None:
+        self.failure = reason
+        self._notify()
+
+    def _notify(self) -> None:
+        self._changes.notify()
+        self._changed()
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the start or the data plane is stalled, so that no task can be connected."""
+        return self.running.is_stalled if self.running else bool(self._watch.stalled_seconds)
+
+    @property
+    def _is_troubled(self) -> bool:
+        return bool(self.failure) or self.is_stalled
+
+    @property
+    def stalled_start(self) -> str:
+        """A message with a remedy if the start is stalled, or an empty string."""
+        if not self._watch.stalled_seconds:
+            return ""
+        return status_message(
+            f"its networks have not started, and wait for {self._step}",
+            "check the host's load and disks, and look for blocked tasks in 'dmesg'; "
+            "drain the node to move its tasks",
+        )
+
+    def require(self) -> Networks:
+        """Return the networks, or raise UnavailableError if they do not run."""
+        if self.running is None:
+            raise UnavailableError("this node's networks are not running")
+        return self.running
+
+    async def started(self) -> Networks:
+        """Wait until the networks run, and return them."""
+        await self._changes.until(lambda: self.running)
+        return self.require()
+
+    async def settled(self) -> None:
+        """Wait until the networks run, or their start has failed or stalled."""
+        await self._changes.until(lambda: self.running or self._is_troubled)
+
+    async def ended(self) -> None:
+        """Wait until the networks have started and then ended."""
+        networks = await self.started()
+        await self._changes.until(lambda: self.running is not networks)

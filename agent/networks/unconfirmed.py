@@ -1,0 +1,171 @@
+"""Decides what to announce about endpoints whose container nothing else follows.
+
+These are the tasks that an earlier agent has left, and standalone containers while Docker is down.
+The decision only steers traffic, and never starts or stops a container.
+
+A task's saved stage says what it did before the restart. Since then it may have exited, become
+unhealthy, or been replaced on another node. It stays a backend unless there is evidence of that,
+until its :class:`~agent.tasks.task.ServiceTask` confirms it. That takes a manager and the container
+engine, either of which may be away for long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import structlog
+
+from agent.networks.attachment import Attachment, Exposure, NetnsOwner, Stage
+from agent.networks.networks import Networks
+from agent.runtime.watcher import ContainerWatcher
+from agent.session.service import Session
+from swarm.model import TaskState
+
+MANAGER_WAIT: Final = 3.0
+"""Seconds for which a restarted agent delays gossip, to learn which of its tasks are wanted."""
+
+REVIEW_INTERVAL: Final = 1.0
+"""Seconds between checks of whether these containers have exited or been replaced."""
+
+CATCH_UP: Final = 10.0
+"""Seconds that the engine gets after an outage to disconnect the containers that have ended."""
+
+log = structlog.get_logger(component="networks")
+
+
+class UnconfirmedEndpoints:
+    """Limits what is announced about endpoints that no task or engine confirms."""
+
+    def __init__(self, networks: Networks, session: Session, watcher: ContainerWatcher) -> None:
+        self._networks = networks
+        self._session = session
+        self._watcher = watcher
+        self._ended: set[str] = set()  # the namespaces of tasks
+        self._hidden: list[Attachment] = []  # the endpoints of standalone containers
+        self._hidden_until = 0.0
+        self._verdicts: dict[str, Exposure] = {}
+        self._has_resumed: set[str] = set()
+
+    async def adopt(self) -> None:
+        """Decide about the saved endpoints of tasks, before the kernel's rules are written."""
+        tasks = (own for own in self._networks.attachments() if own.service is not None)
+        self._networks.unconfirmed.update(endpoint.endpoint_id for endpoint in tasks)
+        if self._networks.unconfirmed:
+            await self._check_processes()
+
+    async def run(self) -> None:
+        """Review the unconfirmed endpoints whenever there are any, until cancelled."""
+        session = self._session
+        async with asyncio.TaskGroup() as group:
+            if self._of_tasks():
+                group.create_task(self._watcher.follow_health(self._containers_in_engine))
+                await self._check_processes()
+                await session.changes.until(lambda: session.has_all_tasks, MANAGER_WAIT)
+                self._review_tasks()
+            self._networks.local.may_announce.set()
+            while True:
+                if not self._of_tasks() and not self._hidden:
+                    await self._networks.changes.until(self._standalone)
+                    await self._watcher.engine_down()
+                await session.changes.changed(REVIEW_INTERVAL)
+                self._review_tasks()
+                await self._check_processes()
+
+    def _of_tasks(self) -> list[Attachment]:
+        unconfirmed = self._networks.unconfirmed
+        return [own for own in self._networks.attachments() if own.endpoint_id in unconfirmed]
+
+    def _containers_in_engine(self) -> set[str]:
+        return {own.container_id for own in self._of_tasks() if own.owner.is_foreign}
+
+    def _standalone(self) -> list[Attachment]:
+        of_docker = (own for own in self._networks.attachments() if own.owner is NetnsOwner.DOCKER)
+        return [own for own in of_docker if own.service is None and not own.waiting]
+
+    async def _check_processes(self) -> None:
+        tasks = self._of_tasks()
+        standalone = self._standalone() if self._watcher.is_engine_down else []
+        containers = {own.netns: own.container_id for own in tasks + standalone}
+        ended = await self._watcher.ended(containers)
+        # The set only grows, because nothing is found while the engine's directory is missing.
+        self._ended.update(own.netns for own in tasks if own.netns in ended)
+        self._review_tasks()
+        self._review_standalone([own for own in standalone if own.netns in ended])
+
+    def _review_standalone(self, ended: list[Attachment]) -> None:
+        """Hide the names of ended containers until the engine has caught up after its outage.
+
+        If it then keeps one connected, that one's process was merely invisible to the daemon.
+        """
+        now = asyncio.get_running_loop().time()
+        if self._watcher.is_engine_down:
+            self._hidden_until = now + CATCH_UP
+            for endpoint in ended:
+                if self._expose(endpoint, Exposure.LOCATION):
+                    _log_review(endpoint, Exposure.LOCATION, "its container has no process")
+                    self._hidden.append(endpoint)
+        elif now >= self._hidden_until:
+            for endpoint in self._hidden:
+                if self._expose(endpoint, Exposure.FULL):
+                    _log_review(endpoint, Exposure.FULL, "the engine keeps it connected")
+            self._hidden.clear()
+
+    def _expose(self, endpoint: Attachment, exposure: Exposure) -> bool:
+        """Set how much is announced about an endpoint, and return whether that has changed."""
+        network = self._networks.local.by_id.get(endpoint.network_id)
+        return network is not None and network.expose(endpoint.endpoint_id, exposure)
+
+    def _review_tasks(self) -> None:
+        for endpoint in self._of_tasks():
+            before = self._verdicts.get(endpoint.endpoint_id, Exposure.FULL)
+            exposure, reason = self._judge(endpoint)
+            self._expose(endpoint, exposure)
+            if exposure is not before:
+                _log_review(endpoint, exposure, reason)
+            self._verdicts[endpoint.endpoint_id] = exposure
+            if before is Exposure.DRAINING and exposure is Exposure.FULL:
+                self._has_resumed.add(endpoint.endpoint_id)
+            if self._is_unwanted(endpoint):
+                # The stage is saved, so that the next agent needs no manager to know this.
+                self._networks.set_stage(endpoint.container_id, Stage.DRAINING)
+
+    def _judge(self, endpoint: Attachment) -> tuple[Exposure, str]:
+        """Return how much to announce about an unconfirmed endpoint, and why."""
+        if endpoint.netns in self._ended:
+            return Exposure.NONE, "its container has no process"
+        if not self._is_unwanted(endpoint):
+            if endpoint.container_id in self._watcher.unhealthy:
+                return Exposure.DRAINING, "its health check has failed"
+            if self._seems_replaced(endpoint):
+                return Exposure.DRAINING, "another task serves in its slot"
+            return Exposure.FULL, "it still runs"
+        task = self._session.task(endpoint.attachment_id)
+        if task is None or task.status.state > TaskState.RUNNING:
+            return Exposure.NONE, "the managers have given it up"
+        return Exposure.DRAINING, "the managers have shut it down"
+
+    def _is_unwanted(self, endpoint: Attachment) -> bool:
+        """Return whether the managers have said that an endpoint's task should not run."""
+        session = self._session
+        task = session.task(endpoint.attachment_id)
+        if task is not None:
+            return max(task.desired_state, task.status.state) > TaskState.RUNNING
+        # Managers that were restored from a backup do not know the newer tasks.
+        service_id = endpoint.service.service_id if endpoint.service else ""
+        return session.has_all_tasks and service_id not in session.unconfirmed_services
+
+    def _seems_replaced(self, endpoint: Attachment) -> bool:
+        """Return whether gossip shows a replacement, while the managers have said nothing.
+
+        A task gives way only once. Otherwise two unconfirmed tasks of one slot could keep giving
+        way to each other.
+        """
+        if self._session.has_all_tasks or endpoint.endpoint_id in self._has_resumed:
+            return False
+        return self._networks.local.by_id[endpoint.network_id].has_remote_rival(endpoint)
+
+
+def _log_review(endpoint: Attachment, exposure: Exposure, reason: str) -> None:
+    name = endpoint.container_name
+    log.info("endpoint.reviewed", container=name, exposure=exposure.name, reason=reason)

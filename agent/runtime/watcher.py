@@ -1,0 +1,133 @@
+"""Says whether a container runs, has ended or is unknown.
+
+A task normally follows its container through the engine, which also has the exit code. Everything
+in the daemon that must do without the engine's events asks this watcher.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from enum import Enum, auto
+from pathlib import Path
+from typing import Final, Protocol, TypeAlias
+
+import structlog
+
+from agent.linux.empty_namespaces import empty_namespaces
+from agent.linux.init_process import InitProcess
+from swarm.errors import SwarmError
+
+HEALTH_INTERVAL: Final = 2.0
+"""Seconds before each round of health inspections. The first should end before gossip starts."""
+
+NamespaceCheck: TypeAlias = Callable[[Collection[str]], Collection[str]]
+"""A blocking function that returns those of some network namespaces that have no process."""
+
+log = structlog.get_logger(component="runtime")
+
+
+class Condition(Enum):
+    """What the host shows of a container. One whose process was never seen is unknown."""
+
+    RUNNING = auto()
+    ENDED = auto()
+    UNKNOWN = auto()
+
+
+class WatchedEngine(Protocol):
+    """The part of :class:`agent.engines.host.HostEngine` that the watcher uses."""
+
+    @property
+    def can_run(self) -> bool: ...
+
+    async def down(self) -> None: ...
+
+    async def is_unhealthy(self, container_id: str) -> bool | None: ...
+
+
+class ContainerWatcher:
+    """Watches the processes of containers, and the health of those that no task follows.
+
+    Attributes:
+        unhealthy: the IDs of the containers that :meth:`follow_health` has found unhealthy.
+    """
+
+    def __init__(
+        self,
+        engine: WatchedEngine | None = None,
+        processes: type[InitProcess] = InitProcess,
+        find_empty: NamespaceCheck = empty_namespaces,
+    ) -> None:
+        self.unhealthy: set[str] = set()
+        self._engine = engine
+        self._processes = processes
+        self._find_empty = find_empty
+        self._tracked: dict[str, InitProcess] = {}
+
+    def condition(self, container_id: str) -> Condition:
+        """Return the condition of a container that was passed to :meth:`track` or :meth:`find`."""
+        process = self._tracked.get(container_id)
+        if process is None:
+            return Condition.UNKNOWN
+        return Condition.ENDED if process.has_ended() else Condition.RUNNING
+
+    async def ended(self, containers: Mapping[str, str]) -> set[str]:
+        """Return the network namespaces whose container has ended, tracked or not.
+
+        ``containers`` maps the path of each namespace to its container's ID. A process that the
+        daemon cannot see may seem to have ended, so the result must only steer traffic.
+        """
+        if not containers:
+            return set()
+        ended = set(await asyncio.to_thread(self._find_empty, set(containers)))
+        for netns, container_id in containers.items():
+            if self.condition(container_id) is Condition.ENDED:
+                ended.add(netns)
+        return ended
+
+    def track(self, container_id: str, directory: Path) -> None:
+        """Track a container's init process, given its directory in ``/proc``."""
+        if self.condition(container_id) is not Condition.RUNNING:  # It may have been restarted.
+            self._keep(container_id, self._processes.open(directory, container_id))
+
+    async def find(self, container_id: str) -> None:
+        """Search for a container's init process and track it, unless it is known."""
+        if self.condition(container_id) is Condition.UNKNOWN:
+            self._keep(container_id, await asyncio.to_thread(self._processes.find, container_id))
+
+    def _keep(self, container_id: str, process: InitProcess | None) -> None:
+        if process is not None:
+            self.forget(container_id)
+            self._tracked[container_id] = process
+
+    def forget(self, container_id: str) -> None:
+        if process := self._tracked.pop(container_id, None):
+            process.close()
+
+    @property
+    def is_engine_down(self) -> bool:
+        return self._engine is not None and not self._engine.can_run
+
+    async def engine_down(self) -> None:
+        """Wait until the engine can no longer report exits."""
+        await (self._engine.down() if self._engine else asyncio.Event().wait())
+
+    async def follow_health(self, containers: Callable[[], set[str]]) -> None:
+        """Keep :attr:`unhealthy` current until none of ``containers`` has a health check."""
+        without_check: set[str] = set()
+        while self._engine is not None and containers() - without_check:
+            await asyncio.sleep(HEALTH_INTERVAL)
+            for container_id in sorted(containers() - without_check):
+                try:
+                    is_unhealthy = await self._engine.is_unhealthy(container_id)
+                except SwarmError as error:  # The last result stands. The node reports an outage.
+                    log.debug("container.unreadable", container=container_id, reason=str(error))
+                    continue
+                if is_unhealthy is None:
+                    without_check.add(container_id)
+                elif is_unhealthy:
+                    self.unhealthy.add(container_id)
+                else:
+                    self.unhealthy.discard(container_id)
+        self.unhealthy.clear()

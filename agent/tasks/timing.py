@@ -1,0 +1,42 @@
+"""The timeouts and intervals of a task's lifecycle."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from swarm.settings.stop_grace import STOP_GRACE
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskTiming:
+    """Timeouts and intervals of the task lifecycle, in seconds.
+
+    Attributes:
+        listen: how long to wait for a task to listen before announcing it anyway. Less would
+            announce slow commands too early, and more would delay commands that never listen.
+        takeover: replaces ``listen`` for a task with published ports whose predecessor is still
+            serving, as with start-first. It is expected to listen, and no client is waiting for it.
+        poll: the interval between checks for a listening socket.
+        recheck: the longest interval between checks of a running task's sockets.
+        portless: how long to keep checking whether a running task without sockets has opened one.
+        propagation: the minimum time between announcing that a backend is draining and stopping it.
+            Other nodes need this time to notice. Docker engines also wait 2 seconds.
+        successor: how long the only backend keeps serving while it waits for another. With
+            start-first, the order to stop can arrive before the gossip about the new task.
+        drain: how long connections have to finish after the propagation time. The label
+            ``overswarm.grace`` overrides it.
+        grace: how long the command has to exit after SIGTERM, unless the service sets a stop grace
+            period.
+        retry: the pause after a failed attempt to observe a serving task.
+    """
+
+    listen: float = 3.0
+    takeover: float = 30.0
+    poll: float = 0.05
+    recheck: float = 30.0
+    portless: float = 300.0
+    propagation: float = 2.0
+    successor: float = 1.0
+    drain: float = 10.0
+    grace: float = STOP_GRACE
+    retry: float = 2.0

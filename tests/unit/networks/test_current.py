@@ -1,0 +1,34 @@
+"""When the start of a node's networks counts as stalled."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from agent.networks.current import CurrentNetworks
+from swarm.timing import DATAPLANE_TIMEOUT
+
+pytestmark = pytest.mark.usefixtures("virtual_clock")
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_slow_steps_are_progress_unless_they_are_retries(has_failed):
+    networks = CurrentNetworks()
+    networks.set_failure("refused" if has_failed else "")
+    for step in "abc":
+        networks.waiting_for(step)
+        await asyncio.sleep(DATAPLANE_TIMEOUT - 1)
+    assert networks.is_stalled is has_failed
+
+
+async def test_a_stall_names_its_step_and_lasts_until_the_networks_run():
+    networks = CurrentNetworks()
+    networks.waiting_for("the firewall")
+    await asyncio.wait_for(networks.settled(), DATAPLANE_TIMEOUT + 2)
+    assert "wait for the firewall" in networks.stalled_start
+    networks.waiting_for("the mesh")
+    await asyncio.sleep(3)
+    assert "wait for the mesh" in networks.stalled_start
+    networks.set_running(SimpleNamespace(is_stalled=False))
+    assert not networks.is_stalled
+    assert not networks.stalled_start
