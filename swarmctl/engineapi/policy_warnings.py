@@ -87,8 +87,10 @@ async def _specs(call: Call, checked: Sequence[specs_pb2.ServiceSpec]) -> Specs:
                 return True
         return False
 
-    if has_unmatched():  # a neighbour may have the label, or a similar name
+    if has_unmatched():
+        # A rule matches no known client. Another service on these networks may match it.
         services += await daemon.list_by("service", "network_ids", networks.keys())
-        if selected.has_labels and has_unmatched():  # the advice names a service with the label
+        if selected.has_labels and has_unmatched():
+            # The warning suggests a service that has the label but is on other networks.
             services += await daemon.list("service")
     return known()

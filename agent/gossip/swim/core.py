@@ -44,7 +44,7 @@ from agent.gossip.swim.wire import MemberState
 from agent.gossip.timers import Timer, Timers
 from swarm.errors import WireError
 
-MAX_INBOX: Final = 4096  # Maximum number of waiting messages about members, and of other ones.
+MAX_INBOX: Final = 4096  # Capacity of each inbox: one for membership messages, one for the rest.
 MAX_DOUBTS: Final = 4  # Maximum number of doubted members that are probed in one gossip round.
 MAX_RELAYS: Final = 1024  # Maximum number of concurrent pings on behalf of other members.
 MAX_INCARNATION: Final = 0xFFFFFFFF
