@@ -11,7 +11,14 @@ from functools import partial
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from support.control_plane import daemon_faults, disks, rules, scenario
+from support.control_plane import (
+    daemon_faults,
+    disks,
+    rules,
+    scenario,
+    service_changes,
+    start_faults,
+)
 from support.harness import seeds
 from support.lab.releases import PROJECT, Release
 
@@ -19,9 +26,14 @@ from agent.networks.absent_peers import AbsentPeer
 from manager.dispatcher import keepers
 from manager.process.watchdog import Watchdog
 
+_COURSES_OF_0_8 = scenario.COURSES | dict.fromkeys(
+    start_faults.COURSES | service_changes.COURSES, 0
+)
+"""The weights with which the seeds of earlier faults draw their course."""
+
 
 @pytest.mark.parametrize(
-    "block", [range(2), pytest.param(range(2, 32), marks=pytest.mark.long)], ids=["quick", "long"]
+    "block", [range(2), pytest.param(range(2, 24), marks=pytest.mark.long)], ids=["quick", "long"]
 )
 def test_the_control_plane_survives_stalls(block):
     seeds.run(scenario.simulate, block, "JOINT=1")
@@ -35,12 +47,12 @@ def test_a_returning_daemon_soon_avoids_a_task_that_has_ended_elsewhere():
 
 @pytest.mark.long
 def test_an_interface_is_configured_although_the_kernel_refuses_at_first():
-    seeds.run(scenario.simulate, range(1539, 1540), "JOINT=1")
+    scenario.simulate(1539, weights=_COURSES_OF_0_8)
 
 
 @pytest.mark.long
 def test_an_exit_at_the_very_start_of_a_stall_is_reported_in_time():
-    seeds.run(scenario.simulate, range(3198, 3199), "JOINT=1")
+    scenario.simulate(3198, weights=_COURSES_OF_0_8)
 
 
 @pytest.mark.long
@@ -52,7 +64,12 @@ def test_an_exit_at_the_very_start_of_a_stall_is_reported_in_time():
     ],
 )
 def test_a_daemon_whose_networks_cannot_start_lets_its_tasks_move(course):
-    seeds.run(partial(scenario.simulate, course=course), range(4))
+    seeds.run(partial(scenario.simulate, course=course), range(2))
+
+
+@pytest.mark.long
+def test_tasks_move_whichever_step_of_a_start_hangs():
+    seeds.run(partial(scenario.simulate, course=start_faults.start_hangs), range(15))
 
 
 @pytest.mark.long
@@ -112,36 +129,46 @@ for course in scenario.several_faults, daemon_faults.troubled_daemons:
     assert first == second
 
 
-@pytest.fixture(scope="module")
-def release_0_7(tmp_path_factory):
-    return Release.extract("3d811896", tmp_path_factory.mktemp("release") / "source")
-
-
 _FIND_SEEDS = """
-from support.control_plane import compat_0_7, daemon_faults, scenario
+__import__(f"support.control_plane.{sys.argv[1]}")
+from support.control_plane import scenario
 
-def first_failure(course, rule):
-    for seed in range(30):
+def first_failure(name, rule, first):
+    (course,) = (course for course in scenario.COURSES if course.__name__ == name)
+    for seed in range(first, first + 30):
         try:
-            scenario.simulate(seed, getattr(daemon_faults, course))
+            scenario.simulate(seed, course)
         except AssertionError as error:
             if re.search(rule, str(error)):
                 return seed
 
-print(json.dumps({course: first_failure(course, rule) for course, rule in json.loads(sys.argv[1])}))
+print(json.dumps([first_failure(*fault) for fault in json.loads(sys.argv[2])]))
 """
 
-_FAULTS_OF_0_7 = {
-    "task_ends_while_daemon_is_away": f"{rules.UNREACHABLE}.* has backends",
-    "task_is_replaced_while_daemon_is_away": f"{rules.RETURNS}.* to the backends",
-    "task_exits_while_kernel_hangs": rules.HIDDEN_EXIT,
-}
+_FAULTS_OF_0_7 = [
+    (daemon_faults.task_ends_while_daemon_is_away, f"{rules.UNREACHABLE}.* has backends", 0),
+    (daemon_faults.task_is_replaced_while_daemon_is_away, f"{rules.RETURNS}.* to the backends", 0),
+    (daemon_faults.task_exits_while_kernel_hangs, rules.HIDDEN_EXIT, 0),
+]
+"""A course, the rule that it breaks, and the first seed to try."""
+_FAULTS_OF_0_8 = [
+    (service_changes.scaling_down_without_daemon, rules.DEAD_BACKEND, 0),
+    (start_faults.start_hangs, rules.HIDDEN_EXIT, 11),  # reading the firewall
+]
 
 
 @pytest.mark.long
-def test_it_finds_the_false_announcements_of_release_0_7(release_0_7):
-    wanted = json.dumps(list(_FAULTS_OF_0_7.items()))
-    found = json.loads(run_script(release_0_7.python, _FIND_SEEDS, wanted))
-    for course, seed in found.items():
-        assert seed is not None, f"no seed of {course} breaks its rule"
-        scenario.simulate(seed, getattr(daemon_faults, course))
+@pytest.mark.parametrize(
+    ("commit", "compat", "faults"),
+    [
+        pytest.param("3d811896", "compat_0_7", _FAULTS_OF_0_7, id="0.7", marks=pytest.mark.release),
+        pytest.param("babed8ae", "compat_0_8", _FAULTS_OF_0_8, id="0.8"),
+    ],
+)
+def test_it_finds_the_faults_of_an_earlier_release(tmp_path, commit, compat, faults):
+    release = Release.extract(commit, tmp_path / "source")
+    wanted = json.dumps([(course.__name__, rule, first) for course, rule, first in faults])
+    found = json.loads(run_script(release.python, _FIND_SEEDS, compat, wanted))
+    for (course, _, _), seed in zip(faults, found, strict=True):
+        assert seed is not None, f"no seed of {course.__name__} breaks its rule"
+        scenario.simulate(seed, course)

@@ -56,7 +56,13 @@ class Kernel:
         self.host = host
         self.calls = Responsiveness(host.clock, random.Random(world.rng.random()))
         self.routers = {}
+        self.fatal_errors = []
         self.namespace_removed = lambda: None
+
+    def end_dataplane(self):
+        """Let the running data plane fail in its next check."""
+        self.fatal_errors.append(HostError("simulated failure"))
+        self.namespace_removed()
 
     def _router(self, network_id):
         if network_id not in self.routers:
@@ -235,6 +241,8 @@ class Dataplane:
         try:
             while await removed.wait():
                 removed.clear()
+                if self._kernel.fatal_errors:
+                    raise self._kernel.fatal_errors.pop()
                 if gone := await self._call("check", self._kernel.forget_gone, may_fail=False):
                     self._gone(gone)
         finally:

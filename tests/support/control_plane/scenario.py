@@ -127,13 +127,13 @@ COURSES = {
 """What can happen in a seed, with its weight."""
 
 
-def simulate(seed, course=None):
+def simulate(seed, course=None, weights=COURSES):
     """Run a seed, and raise an AssertionError if it breaks a rule."""
     rng = random.Random(f"swarm {seed}")
     managers = rng.choices((1, 3, 5), (10, 29, 1))[0]
     workers = 2 if managers == 1 else rng.choice((1, 1, 2))
     ticks = rng.choice((1, *[4] * 9))  # fewer heartbeats of Raft make a seed cheaper
-    course = course or rng.choices(list(COURSES), COURSES.values())[0]
+    course = course or rng.choices(list(weights), weights.values())[0]
     if course in _WITH_ONE_MANAGER:
         managers, workers = 1, rng.choice((2, 2, 3))
     with simulated_world(seed, managers=managers, workers=workers, heartbeat_ticks=ticks) as world:

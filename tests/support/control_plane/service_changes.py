@@ -136,12 +136,12 @@ def _scale(world, name, replicas):
 
 
 COURSES = {
-    scaling_amid_troubled_daemons: 0,
-    scaling_down_without_daemon: 0,
-    scaling_down_without_networks: 0,
-    last_resort_exits: 0,
-    node_without_daemon_is_removed: 0,
-    task_becomes_unhealthy: 0,
-    task_becomes_unhealthy_without_manager: 0,
+    scaling_amid_troubled_daemons: 5,
+    scaling_down_without_daemon: 1,
+    scaling_down_without_networks: 1,
+    last_resort_exits: 1,
+    node_without_daemon_is_removed: 1,
+    task_becomes_unhealthy: 2,
+    task_becomes_unhealthy_without_manager: 1,
 }
 """These courses need only one manager. The numbers are their weights."""

@@ -1,7 +1,4 @@
-"""Courses in which one step of a daemon's start hangs outside the data plane.
-
-The steps are not listed here. They are whatever blocking calls a normal start makes.
-"""
+"""Courses in which a daemon's start hangs, or has to be repeated."""
 
 from dataclasses import replace
 from unittest.mock import patch
@@ -11,8 +8,11 @@ from agent.linux import privileges
 from support.control_plane import daemon_faults as faults
 from support.control_plane import rules
 
-_NEEDED_BY_NEW_TASKS = "_Records._read"
-"""A read that the start does not await. New tasks wait for it, as for any disk that hangs."""
+_NOT_AWAITED = {"_Records._read", "import_module"}
+"""The reads with which Docker's network driver loads. The start goes on without them.
+
+Containers wait for them, like everything that needs a hanging disk.
+"""
 
 
 def can_rewrite_headers():
@@ -26,7 +26,10 @@ def find_firewall_rule(*_):
 @patch.object(privileges, "can_rewrite_headers", can_rewrite_headers)
 @patch.object(hardened_port, "find_rule", find_firewall_rule)
 def start_hangs(world):
-    """An exit and a drain must take effect. Consecutive seeds hang in consecutive steps."""
+    """One step hangs outside the data plane. An exit and a drain must still take effect.
+
+    The steps are the blocking calls of a normal start. Consecutive seeds try consecutive ones.
+    """
     host = faults.busy_worker(world)
     agent, options = host.agent, host.agent.options
     agent.options = replace(options, esp_in_udp=True)  # This reads the firewall.
@@ -54,10 +57,32 @@ def _steps_of_start(world, host):
     host.blocking.called.clear()
     host.agent.start()
     world.require_within(5, lambda: host.agent.is_gossiping, step=0.001)
-    steps = sorted(host.blocking.called - {_NEEDED_BY_NEW_TASKS})
+    steps = sorted(host.blocking.called - _NOT_AWAITED)
     world.run(2)
     return steps
 
 
-COURSES = {start_hangs: 0}
+def engine_hangs_while_networks_cannot_start(world):
+    host = faults.busy_worker(world)
+    faults.restart_on_broken_kernel(world, host)
+    world.run(world.rng.choice((0, 25)) * world.rng.random())
+    host.engine.calls.hang()
+    world.run(rules.EXIT)
+    faults.require_drain(world, host)
+    faults.repair_kernel(world, host)
+
+
+def running_networks_fail(world):
+    """No task may stop for that, and exits must be reported whether they start again or not."""
+    host = faults.busy_worker(world)
+    serving = host.agent.serving()
+    host.kernel.end_dataplane()
+    host.kernel.calls.failure_rate = world.rng.choice((0, 1))
+    world.run(world.rng.uniform(2, 30))
+    assert host.agent.serving() == serving, rules.HEALTHY_STOPPED
+    faults.require_replacements(world, host, rules.EXIT)
+    faults.repair_kernel(world, host)
+
+
+COURSES = {start_hangs: 6, engine_hangs_while_networks_cannot_start: 1, running_networks_fail: 1}
 """These courses need only one manager. The numbers are their weights."""
