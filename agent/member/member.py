@@ -193,22 +193,13 @@ class Member:
         """
         self._companions = companions
         self.run_dir.prepare()
-        self.migration = await self.state_dir.load_migration()
-        await self.state_dir.load_learned()
-        try:
-            self.info = await self.state_dir.load()
-        except HostError as error:
-            self.damage = (
-                f"{error}. To rebuild it, run 'swarm node set-address' with the address options "
-                "that this node joined with, if any; or run 'swarm leave --force' and join again"
-            )
-            log.warning("member.damaged", reason=self.damage)
-        if self.info is None and not self.damage:
-            self._briefer.forget()
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self.state_dir.disk.flush)
             group = await stack.enter_async_context(self._group)
-            self._briefer.take_over(self.info, group)
+            self._briefer.take_over(group)  # First, because the state directory's disk may hang.
+            await self._load_state()
+            if not self.damage:
+                await self._briefer.check_membership(self.info)
             group.create_task(self.engine.run())
             group.create_task(self._plugins.run())
             if self.info is not None:
@@ -223,6 +214,18 @@ class Member:
                 await self.manager.lock_checked()
             self.ready.set()
             await follow_host(self)
+
+    async def _load_state(self) -> None:
+        self.migration = await self.state_dir.load_migration()
+        await self.state_dir.load_learned()
+        try:
+            self.info = await self.state_dir.load()
+        except HostError as error:
+            self.damage = (
+                f"{error}. To rebuild it, run 'swarm node set-address' with the address options "
+                "that this node joined with, if any; or run 'swarm leave --force' and join again"
+            )
+            log.warning("member.damaged", reason=self.damage)
 
     # -- status ------------------------------------------------------------------------------
 

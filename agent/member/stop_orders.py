@@ -49,18 +49,24 @@ class KeeperBriefer:
         self._key = secrets.token_bytes(KEY_SIZE)
         self._is_stopping = False
 
-    def take_over(self, info: MemberInfo | None, group: asyncio.TaskGroup) -> None:
+    def take_over(self, group: asyncio.TaskGroup) -> None:
         """Take orders in place of the previous daemon's keeper, until :meth:`stop_listening`."""
         if self._duty is not None:
             self._duty.take_over()
         briefing = order_files.load_briefing(self._run_dir)
-        if briefing is None or (info is not None and info.node_id != briefing.node_id):
+        if briefing is None:
             self.forget()
             return
         self._key = briefing.key
         self._save(replace(briefing, lease=self._stop_lease))
         self._listening = group.create_task(self._listener.listen())
         group.create_task(self._finish_stops(self._listening))
+
+    async def check_membership(self, info: MemberInfo | None) -> None:
+        """Stop taking orders if the briefing is left from an earlier membership."""
+        if self._briefing is not None and (info is None or info.node_id != self._briefing.node_id):
+            await self.stop_listening()
+            self.forget()
 
     async def _finish_stops(self, listening: asyncio.Task[None]) -> None:
         await asyncio.wait([listening])
