@@ -277,6 +277,7 @@ class LocalNetworks:
         used = {attachment.network_id for attachment in attachments}
         used.update(network_id for network_id, _ in self.ingress.vips)
         for network in self.files.networks():
+            self._names.remove_network(network.id)  # The table outlasts networks that have failed.
             try:
                 if network.id in used:
                     self._add_network(network)

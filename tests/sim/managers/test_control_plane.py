@@ -73,6 +73,11 @@ def test_tasks_move_whichever_step_of_a_start_hangs():
 
 
 @pytest.mark.long
+def test_networks_that_start_again_forget_the_names_of_ended_tasks():
+    scenario.simulate(3, start_faults.running_networks_fail)
+
+
+@pytest.mark.long
 def test_a_leader_lasts_on_slow_disks():
     seeds.run(partial(scenario.simulate, course=disks.slow_disks), range(16, 22))
 
