@@ -16,6 +16,7 @@ from agent.tasks.endpoints import overlays
 from agent.tasks.listening import ListeningCheck, versions_by_port
 from agent.tasks.timing import TaskTiming
 from swarm.model import Task
+from swarm.timing import UNLIST_DELAY
 
 log = structlog.get_logger(component="tasks")
 
@@ -158,7 +159,7 @@ class Backend:
         if self._current.running is None:
             # Without gossip, it is the managers who tell the other nodes to avoid the task.
             if overlays(self._task()):
-                await asyncio.wait((ended,), timeout=self._timing.propagation)
+                await asyncio.wait((ended,), timeout=UNLIST_DELAY)
             return
         container_id = self._id
         timing = self._timing

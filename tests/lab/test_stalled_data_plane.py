@@ -2,15 +2,18 @@
 
 import os
 import signal
+import time
 from pathlib import Path
 
 import pytest
 from support.docker.docker_clients import docker_lab
 from support.lab import announced
+from support.lab.published import answers
 from support.lab.stalls import stalled_data_plane, stalled_start
 from support.waiting import eventually
 
 from agent.linux.init_process import InitProcess
+from agent.tasks.restart import RESTART_SECONDS
 from swarmctl.lab import processes
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.release]
@@ -54,9 +57,9 @@ def test_a_daemon_that_stalls_while_it_starts_reports_exits_and_can_be_drained()
         def set_availability(node, availability):
             hosts.docker("m1", "node", "update", "--availability", availability, node)
 
-        def create(name, *options):
+        def create(name, *options, network="net"):
             hosts.docker(
-                *("m1", "service", "create", f"--name={name}", "--network=net", *options),
+                *("m1", "service", "create", f"--name={name}", f"--network={network}", *options),
                 *("--no-resolve-image", "--restart-delay=1s", "--stop-grace-period=1s"),
                 *("busybox", "httpd", "-f", "-h", "/etc"),
             )
@@ -64,8 +67,8 @@ def test_a_daemon_that_stalls_while_it_starts_reports_exits_and_can_be_drained()
         def containers(host, name):
             return hosts.docker(host, "ps", "-q", f"--filter=name={name}").split()
 
-        def doctor():
-            return lab.run("m1", "swarm", "doctor").stdout
+        def all_requests_succeed():
+            return all(answers(lab, "m1", "8080/hostname") for _ in range(6))
 
         def status():
             template = "--format={{.Status.State}} {{.Status.Message}}"
@@ -76,6 +79,7 @@ def test_a_daemon_that_stalls_while_it_starts_reports_exits_and_can_be_drained()
         set_availability("m1", "pause")
         create("crashes")
         create("serves")
+        create("restarts", network="bridge")
         create("pinned", "--replicas=3", "--constraint=node.hostname==w1", "--publish=8080:80")
         set_availability("m1", "active")
         serving = containers("w1", "serves")
@@ -89,11 +93,14 @@ def test_a_daemon_that_stalls_while_it_starts_reports_exits_and_can_be_drained()
             eventually(lambda: containers("m1", "crashes"), bool)
             assert "exit (137)" in hosts.docker("m1", "service", "ps", "--no-trunc", "crashes")
             assert containers("w1", "serves") == serving
-            assert len(containers("w1", "pinned")) == 3, "m1 still sends requests to each"
-            hosts.docker("w1", "kill", *containers("w1", "pinned")[:2])
-            eventually(doctor, lambda text: "is a backend of pinned" in text, seconds=120)
-            assert "backend of crashes" not in doctor(), "its replacement takes precedence"
-            hosts.docker("m1", "service", "rm", "pinned")
+            eventually(lambda: len(containers("w1", "pinned")), 2)
+            eventually(all_requests_succeed, True)
+            hosts.docker("w1", "kill", containers("w1", "pinned")[0])
+            eventually(all_requests_succeed, True)
+            hosts.docker("w1", "restart", "-t0", *containers("w1", "restarts"))
+            time.sleep(3 * RESTART_SECONDS)
+            assert len(hosts.docker("m1", "service", "ps", "-q", "restarts").split()) == 1
+            hosts.docker("m1", "service", "rm", "pinned", "restarts")
             set_availability("w1", "drain")
             eventually(lambda: containers("m1", "serves"), bool)
             assert not containers("w1", "serves")
