@@ -120,7 +120,9 @@ class ServiceTask:
                 engine_guard = self.container.guard(lambda: self._should_stop)
                 await first_of(self._live(), engine_guard, self._guard_start())
         except ContainerLostError as lost:
-            await self._give_up(str(lost))
+            self.is_stray.set(True)
+            if self._state <= TaskState.RUNNING:  # Otherwise, only its clean-up was waiting.
+                await self._give_up(str(lost))
         self._is_live = False
         if self.is_stray.value:
             await self._stop_stray()
@@ -151,9 +153,8 @@ class ServiceTask:
                 needs_networks = self._is_new
                 reason = "the node's networks could not start"
             else:
-                needs_networks = (
-                    bool(overlays(self.task)) and self._backend.stage() is not Stage.SERVING
-                )
+                is_connected = self._backend.stage() is Stage.SERVING
+                needs_networks = bool(overlays(self.task)) and not is_connected
                 reason = "the node's data plane stalled before the task had started"
             if needs_networks and self._networks.is_stalled and self._may_give_up:
                 raise ContainerLostError(reason)
@@ -221,7 +222,6 @@ class ServiceTask:
         Its exit code is ignored, and no restart attempt is used up.
         """
         log.warning("task.lost", task=self.task.id, reason=reason)
-        self.is_stray.set(True)
         if self._should_stop:
             with self._cleaning_up():
                 await self._backend.drain(asyncio.get_running_loop().create_future())

@@ -24,7 +24,7 @@ from agent.ports.allowlist_filter import ClientFilter
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
 from agent.session.events import SessionPhase
 from agent.tasks import stop_signal
-from agent.tasks.container import Observed
+from agent.tasks.container import ContainerLostError, Observed
 from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
 from agent.tasks.runner import TaskRunner
@@ -625,6 +625,22 @@ async def test_a_task_ends_without_networks(
         assert world.events.count("stop") == (state == "SHUTDOWN")
         assert not world.networks.held
         assert not world.networks.confirmed
+
+
+async def test_an_outcome_stands_if_the_engine_fails_before_the_clean_up(
+    world, without_networks, monkeypatch
+):
+    async def fail_after_the_exit(*_):
+        await world.reached("COMPLETE")
+        raise ContainerLostError
+
+    monkeypatch.setattr(ProcessContainer, "guard", fail_after_the_exit)
+    async with without_networks(has_task=True, seconds=1):
+        world.runtime.end(ID, 0)
+        await asyncio.sleep(5)
+        await start_networks(world)
+    assert world.session.states == [*RAN, "COMPLETE"]
+    assert not world.networks.held
 
 
 async def test_a_missing_container_is_reported_without_networks(world, without_networks):
