@@ -25,7 +25,7 @@ from agent.gossip import Gossip
 from agent.images.fetcher import ImageFetcher
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
-from agent.lifecycle.supervision import first_of, supervise
+from agent.lifecycle.supervision import cancel, supervise
 from agent.linux import privileges
 from agent.member.certificate import expiry_problem, is_manager
 from agent.member.describe import describe
@@ -212,6 +212,7 @@ class RunningMember:
             info, lambda: self.credentials.root_pem, self.session.suggest
         )
         self.gossiping = Gossiping(settings, info, self.session, self._restore.receive, parts)
+        self._runner: asyncio.Task[None] | None = None
         self._runner_failure = ""
         self.sessions = 0
 
@@ -331,7 +332,7 @@ class RunningMember:
             try:
                 await supervise(self._run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))
             finally:
-                self._networks.set_running(None)
+                self._networks.set_stopped()
 
     async def _notify_unseen_nodes(self) -> None:
         await self.session.active()
@@ -411,7 +412,8 @@ class RunningMember:
             group.create_task(images.run())
             while True:
                 self._tasks = self._parts.task_runner(host, self._runtime)
-                await first_of(self._tasks.run(), self._networks.ended())
+                self._runner = group.create_task(self._tasks.run())
+                await asyncio.wait([self._runner])
                 await asyncio.sleep(RUNNER_PAUSE)
 
     def _tasks_failed(self, error: SwarmError) -> None:
@@ -429,10 +431,17 @@ class RunningMember:
                 try:
                     await self._run_gossip(networks, dataplane)
                 finally:
-                    self._networks.set_running(None)
-                    self._networks.waiting_for("the previous data plane to stop")
+                    await self._release_networks()
         finally:
             self._service = self.dataplane = self._started_dataplane = self.flows = None
+
+    async def _release_networks(self) -> None:
+        """End the runner before its networks, or its tasks would fail with their errors."""
+        try:
+            await cancel(self._runner)
+        finally:
+            self._networks.set_stopped()
+            self._networks.waiting_for("the previous data plane to stop")
 
     async def _run_gossip(self, networks: Networks, dataplane: Dataplane) -> None:
         await self._changes.until(self.gossiping.keys)

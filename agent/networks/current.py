@@ -45,10 +45,16 @@ class CurrentNetworks:
         self._watch.start()
         self._notify()
 
-    def set_running(self, networks: Networks | None) -> None:
-        """Stop timing the start, because it is complete, or the networks have stopped (None)."""
+    def set_running(self, networks: Networks) -> None:
         self.running = networks
         self.failure = ""
+        self._stop_timing()
+
+    def set_stopped(self) -> None:
+        self.running = None
+        self._stop_timing()
+
+    def _stop_timing(self) -> None:
         self._progress = None
         self._watch.stop_if_idle()
         self._notify()
@@ -95,8 +101,3 @@ class CurrentNetworks:
     async def settled(self) -> None:
         """Wait until the networks run, or their start has failed or stalled."""
         await self._changes.until(lambda: self.running or self._is_troubled)
-
-    async def ended(self) -> None:
-        """Wait until the networks have started and then ended."""
-        networks = await self.started()
-        await self._changes.until(lambda: self.running is not networks)
