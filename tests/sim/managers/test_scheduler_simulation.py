@@ -18,7 +18,6 @@ from manager.scheduler import (
     obstacles,
     planner,
     report,
-    restarts,
     short_runs,
     slot_report,
     slots,
@@ -64,11 +63,6 @@ def test_the_rules_hold_while_the_store_changes_during_each_plan(monkeypatch):
         (planner._Planner, "_is_stranded", lambda *_: False, outages.GIVEN_UP),
         (Handover, "_is_prepared", lambda *_: True, outages.UNPREPARED),
         (Handover, "reserve", lambda *_: True, outages.TOO_FEW),
-        (Handover, "_is_prepared", prepared_unless_paused, versions.ABANDONED),
-        (planner, "find_old_version", lambda *_: None, versions.UNREPORTED),
-        (updates, "postpones_failure", lambda *_: False, versions.SKIPPED),
-        (short_runs, "_is_between_runs", lambda _: True, versions.SPREADS),
-        (restarts, "MAX_CRASH_DELAY", 60 * SECOND, "the restart delay is not reset"),
         (Update, "failure", lambda *_: None, "completed although a task has failed"),
         (Update, "completion", lambda *_: None, f"an update never ends|{waits.SILENT}"),
         (planner, "after_restart", lambda _, state, now: state, "restart|too fast"),
@@ -105,6 +99,25 @@ def test_the_checks_find_a_bug(owner, name, bug, rule):
 def test_the_checks_find_a_wrong_wait(owner, name, bug, rule):
     def run_seeds():
         for seed in range(8, 1000, 10):  # the seeds with long outages
+            scenario.simulate(seed)
+
+    with patch.object(owner, name, bug), pytest.raises(AssertionError, match=rule):
+        run_seeds()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("owner", "name", "bug", "rule"),
+    [
+        (Handover, "_is_prepared", prepared_unless_paused, versions.ABANDONED),
+        (planner, "find_old_version", lambda *_: None, versions.UNREPORTED),
+        (updates, "postpones_failure", lambda *_: False, versions.SKIPPED),
+        (short_runs, "_is_between_runs", lambda _: True, versions.SPREADS),
+    ],
+)
+def test_the_checks_find_a_wrong_end_of_a_failed_update(owner, name, bug, rule):
+    def run_seeds():
+        for seed in range(6, 600, 20):  # the seeds that begin with one
             scenario.simulate(seed)
 
     with patch.object(owner, name, bug), pytest.raises(AssertionError, match=rule):

@@ -538,7 +538,7 @@ class Checker:
         self.files.check_converged()
         self._runs.check_converged()
         self.waits.check_converged()
-        self.versions.check_converged()
+        self.versions.check_at_rest()
         for service in self._view.services:
             if service.job_status and service.job_status.next_execution:
                 continue  # it never comes to rest

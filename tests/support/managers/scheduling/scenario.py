@@ -25,6 +25,12 @@ FAULTY = (
     *("slow", "rejected", "fails unstarted", "only on n2", "finishes"),
     *("crashes", "crashes later", "exits", "first crashes"),
 )
+FAILING_UPDATES = (
+    ("good", "only on n2", "any"),
+    ("finishes", "finishes", "none"),  # as swarm-cronjob starts a job
+    ("good", "finishes", "on_failure"),
+)
+"""The old behaviour, the new one, and the restart condition."""
 PAUSES = (0, 0.03, 0.3, 1, 1, 3, 6, 20)
 """Seconds between two actions."""
 
@@ -49,7 +55,7 @@ def simulate(seed, checker=Checker):
         elif seed % 10 == 8:
             user.lose_nodes("a")
         elif seed % 20 == 6:
-            user.run_by_force("a")
+            user.fail_update("a", *FAILING_UPDATES[seed // 20 % len(FAILING_UPDATES)])
         else:
             user.create("a")
         if seed % 4 == 0:
@@ -152,16 +158,17 @@ class _User:
         self._world.create(labelled(spec, labels))
         self._actions += (self._leader, self._lost_answer, self._token) * 2
 
-    def run_by_force(self, name):
-        """Start a short program with a forced update, as swarm-cronjob does."""
-        world, self._modes[name] = self._world, self._choice(("replicated", "global"))
-        settings = {"behaviour": "finishes", "condition": "none", "gpus": 0, "host_port": 0}
-        world.create(self._spec(name, 3, (), 0, **settings))
+    def fail_update(self, name, old, new, condition):
+        """Begin with an update that pauses, and leave it alone, which random actions rarely do."""
+        world, self._modes[name] = self._world, self._choice(("replicated",) * 3 + ("global",))
+        spec = partial(self._spec, name, 3, (), 0, condition=condition, gpus=0, host_port=0)
+        world.create(spec(behaviour=old))
         world.run(5)
-        forced = self._spec(name, 3, (), 0, update_delay=0, **settings)
+        failing = spec(behaviour=new, action="pause", ratio=0, update_delay=0, parallelism=1)
         world.checker.last_action = world.now()
-        world.update(name, lambda _: forced)
-        world.run(self._choice((3, 20)))
+        world.update(name, lambda _: failing)
+        world.run(70)
+        world.checker.versions.check_at_rest()
 
     def keep_data(self, name):
         """Run a database, usually sticky, through drains, rejoins and redeployments."""

@@ -164,8 +164,8 @@ class VersionRules:
             for task in tasks
         )
 
-    def check_converged(self):
-        """Check that no prepared task waits while all replicas serve."""
+    def check_at_rest(self):
+        """Check, long after the last action, that no prepared task waits while all slots serve."""
         self.check_reported()
         nodes = self._world.store.view.nodes
         for service in self._world.store.view.services:
