@@ -76,19 +76,20 @@ def availability_value(text: str) -> types_pb2.NodeAvailability.ValueType:
 @flag("--autolock", "Enable manager autolocking (requiring an unlock key after a restart)")
 @option(
     "--data-path-port",
-    "UDP port for the traffic between containers, 1024 to 49151 (default 4789)",
+    "UDP port for the traffic between containers, 1024 to 49151 (default 4789);"
+    " cannot be changed later",
     default=0,
     show_default=False,
     metavar="PORT",
 )
 @repeatable(
     "--default-addr-pool, default_addr_pools",
-    "Address range for automatic subnets (default 10.0.0.0/8)",
+    "Address range for automatic subnets (default 10.0.0.0/8); cannot be changed later",
     "CIDR",
 )
 @option(
     "--default-addr-pool-mask-length",
-    "Prefix length of automatic subnets (default 24)",
+    "Prefix length of automatic subnets (default 24); cannot be changed later",
     type=_MASK,
     default=0,
     show_default=False,
