@@ -58,6 +58,11 @@ class LogStatus:
     outage: str
     """The error message that users get while there is no leader."""
 
+    @property
+    def is_sole_writer(self) -> bool:
+        """Whether every acknowledged write has been applied here, and no other manager can lead."""
+        return False
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedState:

@@ -322,7 +322,7 @@ class Manager:
         self, opened: OpenedLog, identity: Identity, root_pem: bytes, autolock: Autolock
     ) -> _Api:
         components, replication = self._components, opened.log
-        client = StoreClient(store=self.store, read_barrier=replication.read_barrier)
+        client = StoreClient(store=self.store, read_barrier=self._read_barrier)
         watchdog = Watchdog(self.store.progress, replication)
         diagnostics = components.diagnostics(client, watchdog.stalled)
         dispatcher = components.dispatcher(
@@ -423,6 +423,11 @@ class Manager:
             group.create_task(serve(server, started))
             await started.wait()
         sockets.restrict_control()
+
+    async def _read_barrier(self) -> None:
+        """Wait until the store has every acknowledged write. A single manager need not ask Raft."""
+        if not self.replication.status.is_sole_writer:
+            await self.replication.read_barrier()
 
     async def _open_images(self, identity: Identity) -> Replicator:
         await on_disk(self._images.load)

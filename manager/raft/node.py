@@ -88,6 +88,10 @@ class RaftStatus(LogStatus):
     """False while this member is a new leader that has yet to apply entries from earlier terms."""
     outage: str = NO_LEADER
 
+    @property
+    def is_sole_writer(self) -> bool:
+        return self.role is RaftRole.LEADER and self.settled and self.members.keys() == {self.id}
+
 
 class RaftNode:
     """A running Raft member. Its other methods work only while :meth:`run` is running."""
