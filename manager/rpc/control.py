@@ -278,12 +278,13 @@ class Control(FileCalls):
         ids_exist = filters.as_docker and _ids_exist(view, filters)
         parts = [pb.ListTasksResponse(ids_exist=ids_exist).SerializeToString()]
         for start in range(0, len(candidates), ENCODED_AT_ONCE):
+            if start:
+                await self._lists.next()
             tasks = filter(matches, candidates[start : start + ENCODED_AT_ONCE])
             part = pb.ListTasksResponse(tasks=await self._encoder.encode(tasks))
             for message in hide_passwords(part.tasks, caller):
                 message.desired_state = types_pb2.TaskState.ValueType(states[message.id])
             parts.append(part.SerializeToString())
-            await self._lists.next()
         return b"".join(parts)
 
     async def RemoveTask(

@@ -13,7 +13,7 @@ import structlog
 from swarm.process.stream_garbage import stream_ended
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.exchange import Exchange, format_refusal
-from swarmctl.engineapi.head import parse_head_untrusted, read_head
+from swarmctl.engineapi.head import is_one_head, parse_head_untrusted, read_head
 from swarmctl.engineapi.responses import answer
 from swarmctl.engineapi.streams import ClientStream, HangUpWatcher, Interrupt
 
@@ -104,12 +104,15 @@ class Connections:
         data = await client.read()
         if not data:
             return False
-        client.unread(data.lstrip(b"\r\n"))  # Some clients send a line break after a body.
-        if not client.has_buffered_data:
+        data = data.lstrip(b"\r\n")  # Some clients send a line break after a body.
+        if not data:
             return True
         try:
-            async with asyncio.timeout(HEAD_SECONDS):
-                head, parser = parse_head_untrusted(await read_head(client))
+            if not is_one_head(data):
+                client.unread(data)
+                async with asyncio.timeout(HEAD_SECONDS):
+                    data = await read_head(client)
+            head, parser = parse_head_untrusted(data)
         except RefusedError as error:
             await client.write(format_refusal(error))
             return False

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Mapping
 from email.utils import formatdate
-from functools import cached_property
+from functools import cached_property, lru_cache
 from http.client import responses as reasons
 from typing import Final
 from urllib.parse import parse_qsl
@@ -14,7 +15,7 @@ from urllib.parse import parse_qsl
 import h11
 
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.head import Head
+from swarmctl.engineapi.head import CACHED_HEADS, MAX_CACHED_HEAD, Head
 from swarmctl.engineapi.host import VERSION
 from swarmctl.engineapi.responses import Response, StreamResponse, answer
 from swarmctl.engineapi.streams import ClientStream, race
@@ -40,7 +41,7 @@ class Exchange:
     Args:
         client: the connection, positioned after the request's head.
         head: the request line and headers.
-        parser: the parser that has read the head.
+        parser: the parser that has read the head, or None if there is no body.
 
     Attributes:
         keep_alive: whether another request may follow on the connection.
@@ -49,7 +50,7 @@ class Exchange:
         is_response_complete: whether the whole response has been sent.
     """
 
-    def __init__(self, client: ClientStream, head: Head, parser: h11.Connection) -> None:
+    def __init__(self, client: ClientStream, head: Head, parser: h11.Connection | None) -> None:
         self.client = client
         self.head = head
         options = head.tokens(b"connection")
@@ -65,7 +66,7 @@ class Exchange:
         self.keep_alive &= not head.is_http2
         self._parser = parser
         self._write_lock = asyncio.Lock()
-        self.is_request_complete = isinstance(parser.next_event(), h11.EndOfMessage)
+        self.is_request_complete = parser is None
         self.is_response_started = False
         self.is_response_complete = False
 
@@ -74,20 +75,16 @@ class Exchange:
     @cached_property
     def query(self) -> Mapping[str, str]:
         """The first value of each query parameter."""
-        try:
-            pairs = parse_qsl(
-                self.head.query, keep_blank_values=True, max_num_fields=MAX_PARAMETERS
-            )
-        except ValueError:
-            raise RefusedError(400, f"the URL has more than {MAX_PARAMETERS} parameters") from None
-        query: dict[str, str] = {}
-        for name, value in pairs:
-            query.setdefault(name, value)
-        return query
+        query = self.head.query
+        return _parse_short_query(query) if len(query) <= MAX_CACHED_HEAD else _parse_query(query)
+
+    @property
+    def _awaits_continue(self) -> bool:
+        return self._parser is not None and self._parser.they_are_waiting_for_100_continue
 
     async def read_body(self) -> bytes:
         """Read the request body. Raise RefusedError if it is malformed or exceeds ``MAX_BODY``."""
-        if self._parser.they_are_waiting_for_100_continue:
+        if self._awaits_continue:
             await self.client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         body = bytearray()
         while not self.is_request_complete:
@@ -106,6 +103,7 @@ class Exchange:
         Raises:
             RefusedError: the body is malformed or ends early.
         """
+        assert self._parser is not None  # noqa: S101  # the request is incomplete
         self._parser.receive_data(data)
         content = []
         try:
@@ -132,7 +130,7 @@ class Exchange:
     async def _discard_body(self) -> None:
         if self.is_request_complete or not self.keep_alive:
             return
-        if not self._parser.they_are_waiting_for_100_continue:
+        if not self._awaits_continue:
             with contextlib.suppress(RefusedError, TimeoutError):
                 async with asyncio.timeout(DISCARD_SECONDS):
                     await self.read_body()
@@ -193,6 +191,25 @@ class Exchange:
         self.is_response_complete = True
 
 
+def _parse_query(encoded: str) -> Mapping[str, str]:
+    try:
+        pairs = parse_qsl(encoded, keep_blank_values=True, max_num_fields=MAX_PARAMETERS)
+    except ValueError:
+        raise RefusedError(400, f"the URL has more than {MAX_PARAMETERS} parameters") from None
+    query: dict[str, str] = {}
+    for name, value in pairs:
+        query.setdefault(name, value)
+    return query
+
+
+_parse_short_query: Final = lru_cache(CACHED_HEADS)(_parse_query)
+
+
+@lru_cache(1)
+def _format_date(second: int) -> str:
+    return formatdate(second, usegmt=True)
+
+
 def format_refusal(error: RefusedError) -> bytes:
     """Serialise an error as the last response on a connection."""
     response = answer(error.body, error.code)
@@ -204,5 +221,5 @@ def _format_head(protocol: str, status: int, headers: dict[str, str]) -> bytes:
     lines = [f"HTTP/{protocol} {status} {reasons.get(status, '')}"]
     for name, value in (_COMMON_HEADERS | headers).items():
         lines.append(f"{name}: {value}")
-    lines.append(f"Date: {formatdate(usegmt=True)}")
+    lines.append(f"Date: {_format_date(int(time.time()))}")
     return "\r\n".join(lines).encode() + b"\r\n\r\n"

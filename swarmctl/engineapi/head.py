@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
@@ -17,6 +19,14 @@ MAX_HEAD: Final = 1028 << 10
 MAX_HEADERS: Final = 1000
 """Maximum number of header lines in a request."""
 
+CACHED_HEADS: Final = 2048
+"""Number of parsed heads and query strings that are kept, because polling clients repeat them."""
+
+MAX_CACHED_HEAD: Final = 512
+"""Maximum size of such a head or query string, in bytes."""
+
+_BODY_OR_PASSWORD: Final = re.compile(rb"(?i)\n(content-length|transfer-encoding|x-registry|auth)")
+
 _HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\n"
 """The part of HTTP/2's connection preface that looks like a request head (RFC 9113, 3.4)."""
 
@@ -29,7 +39,7 @@ class Head(NamedTuple):
     method: str
     path: str
     query: str
-    headers: list[tuple[bytes, bytes]]
+    headers: Sequence[tuple[bytes, bytes]]
     protocol: str = "1.1"
 
     @property
@@ -65,6 +75,12 @@ class Head(NamedTuple):
         return b"\r\n".join([line.encode(), *map(b": ".join, self.headers), b"\r\n"])
 
 
+def is_one_head(data: bytes) -> bool:
+    """Return whether ``data`` is a complete head, with nothing after it."""
+    match = _END.search(data, 0, MAX_HEAD)
+    return match is not None and match.end() == len(data)
+
+
 async def read_head(stream: Stream) -> bytes:
     """Read the head of a request or response. Raise RefusedError if it is too large or cut off."""
     data = bytearray()
@@ -81,12 +97,26 @@ async def read_head(stream: Stream) -> bytes:
     raise RefusedError(431, "the URL and headers of the request are too large")
 
 
-def parse_head_untrusted(data: bytes) -> tuple[Head, h11.Connection]:
-    """Parse a complete request head, and return it with the parser for the request's body.
+def parse_head_untrusted(data: bytes) -> tuple[Head, h11.Connection | None]:
+    """Parse a complete request head, and return it with the parser for its body, if it has one.
 
     Raises:
         RefusedError: the head is invalid.
     """
+    if len(data) <= MAX_CACHED_HEAD and not _BODY_OR_PASSWORD.search(data):
+        return _parse_without_body(data), None
+    head, parser = _parse(data)
+    has_body = not isinstance(parser.next_event(), h11.EndOfMessage)
+    return head, parser if has_body else None
+
+
+@lru_cache(CACHED_HEADS)
+def _parse_without_body(data: bytes) -> Head:
+    head, _ = _parse(data)
+    return head
+
+
+def _parse(data: bytes) -> tuple[Head, h11.Connection]:
     line, _, headers = data.partition(b"\n")
     if headers.count(b"\n") > MAX_HEADERS + 1:
         raise RefusedError(431, f"the request has more than {MAX_HEADERS} headers")

@@ -159,11 +159,14 @@ class HostEngine:
             return False
         return state not in {None, "", "inactive"}
 
-    async def facts(self) -> EngineFacts:
-        """Return the engine's cached version information, or defaults if it is unavailable."""
+    async def facts(self, about: Any = None) -> EngineFacts:
+        """Return the engine's cached version information, or defaults if it is unavailable.
+
+        ``about`` is the engine's response to ``/version``, if the caller has just asked for it.
+        """
         began = time.monotonic()
         if began > self._known_until:
-            facts = await self._fetch_facts()
+            facts = await self._fetch_facts(about)
             self._facts = facts or EngineFacts()
             now = time.monotonic()
             # Do not cache a quick failure, since the engine may be back for the next request. Cache
@@ -200,13 +203,13 @@ class HostEngine:
             self._client = Engine(path)
         return self._client
 
-    async def _fetch_facts(self) -> EngineFacts | None:
+    async def _fetch_facts(self, about: Any) -> EngineFacts | None:
         client = await self._connect()
         if client is None:
             return None
         try:
             headers = await client.ping()
-            about = await client.call("GET", "/version")
+            about = about or await client.call("GET", "/version")
         except (UnavailableError, EngineError):
             return None
         return EngineFacts(

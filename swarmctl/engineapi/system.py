@@ -45,7 +45,8 @@ async def ping(call: Call) -> Response:
 
 async def version(call: Call) -> Response:
     info = await _node(call)
-    about = await call.engine.get("/version") or {
+    from_engine = await call.engine.get("/version")
+    about = from_engine or {
         "Platform": {"Name": "Overswarm"},
         "Components": [],
         "Version": info.version,
@@ -58,7 +59,7 @@ async def version(call: Call) -> Response:
         {
             **about,
             "Components": [*about.get("Components", ()), component],
-            "ApiVersion": text((await call.engine.facts()).offered),
+            "ApiVersion": text((await call.engine.facts(from_engine)).offered),
             "MinAPIVersion": text(MIN_VERSION),
         }
     )

@@ -29,7 +29,9 @@ from agent.member.member import Member
 from agent.runtime.runtime import Runtime
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.api.overswarm.v1 import local_pb2, local_pb2_grpc
+from swarm.contract import DAEMON_READ_SOCKET
 from swarm.errors import HostError, PreconditionError
+from swarm.net.direct_reads import ReadClient
 
 
 @pytest.fixture(autouse=True)
@@ -69,6 +71,14 @@ async def _serving(tmp_path: Path) -> AsyncIterator[grpc.aio.Channel]:
             yield channel
         for task in tasks:
             task.cancel()
+
+
+async def test_a_direct_read_describes_the_node_as_grpc_does(tmp_path: Path) -> None:
+    async with _serving(tmp_path) as channel:
+        expected = await local_pb2_grpc.LocalStub(channel).Info(local_pb2.InfoRequest())
+        with contextlib.closing(ReadClient(tmp_path / DAEMON_READ_SOCKET)) as client:
+            assert await client.call("Info", b"") == expected.SerializeToString()
+            assert await client.call("Leave", b"") is None
 
 
 async def test_info_outside_a_cluster(tmp_path: Path) -> None:
