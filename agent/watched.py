@@ -25,8 +25,13 @@ async def next_poll(interval: float) -> None:
 
     This aligns polling loops so that they share wake-ups, which cost more than most polls do.
     """
+    await asyncio.sleep(seconds_to_next_poll(interval))
+
+
+def seconds_to_next_poll(interval: float) -> float:
+    """Return how long :func:`next_poll` would sleep."""
     now = asyncio.get_running_loop().time()
-    await asyncio.sleep(interval + _EARLY - (now + _EARLY) % interval)
+    return interval + _EARLY - (now + _EARLY) % interval
 
 
 class Changes:

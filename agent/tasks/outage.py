@@ -18,6 +18,7 @@ from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.tasks.container import ContainerLostError
 from agent.tasks.host import ImageHost
+from agent.watched import seconds_to_next_poll
 from swarm.model import Task, TaskState
 from swarm.specs import restart_policy_of
 
@@ -114,7 +115,7 @@ class OutageGuard:
         looks = 0
         while looks < MAX_LOOKS:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_INTERVAL):
+                async with asyncio.timeout(seconds_to_next_poll(LOOK_INTERVAL)):
                     await engine.state.until(lambda: not engine.is_up)
                 return
             looks = looks + 1 if self._has_ended() else 0
