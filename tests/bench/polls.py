@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from bench.footprint import INTERVAL, own_cpu_seconds
+from bench.footprint import own_cpu_seconds
 from bench.rounds import alternate, compare_times
 from bench.swarms import NETWORK, PEER, Client, Swarm, two_swarms
 from bench.table import Row, progress
@@ -33,6 +33,8 @@ FEW, MANY, MOST = 5, 50, 500
 ROUNDS: Final = 21
 SETTLE: Final = 35.0
 """Seconds until the data plane has checked new containers for the first time."""
+INTERVAL: Final = 120.0
+"""Seconds for which idle managers are measured. Idle Go programs collect garbage this often."""
 REPLACEMENT_SECONDS: Final = 1.0
 
 
