@@ -450,16 +450,16 @@ class Reconciler:
         network = self.networks.get(network_id)
         if network is None:
             return CheckResult()
+        router = network.router
+        monitor = self.kernel.monitor.containers
         interfaces = []
         for endpoint_id in endpoint_ids:
+            if may_skip and monitor.skip_comparison((router, names.port_name(endpoint_id))):
+                continue
             endpoint = network.endpoints.get(endpoint_id)
             if endpoint is not None:
                 objects = network.endpoint_objects(endpoint)
                 interfaces += [item for item in objects if isinstance(item, ContainerInterface)]
-        router = network.router
-        monitor = self.kernel.monitor.containers
-        if may_skip:
-            interfaces = [item for item in interfaces if not monitor.skip_comparison(router, item)]
         wanted = keyed(interfaces)
         observed = self.kernel.observe_containers(router, wanted)
         for item in observed.values():

@@ -199,6 +199,7 @@ class Kernel:
                 )
         except SwarmError:
             self.monitor.suspect(scope.partition("/")[0])  # It may be partly changed.
+            self.monitor.containers.suspect_all()
             raise
         self.monitor.follow(scope, operations)
         ports = []

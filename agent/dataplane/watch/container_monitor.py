@@ -107,7 +107,7 @@ class ContainerMonitor:
         self._nsids: dict[Port, int] = {}
         self._creating: set[int] = set()
         self._containers: dict[int, dict[Port, ContainerInterface]] = {}
-        self._trusted: dict[Port, tuple[ContainerInterface, int]] = {}
+        self._trusted: dict[Port, int] = {}
         """The interfaces that were found intact, and how many more comparisons each may skip."""
 
     def close(self) -> None:
@@ -135,18 +135,20 @@ class ContainerMonitor:
         if self._is_listening and interface.is_managed and port in self._nsids:
             # The first pause varies, so that the containers' comparisons are spread evenly.
             skips = MAX_SKIPS if port in self._trusted else self._nsids[port] % (MAX_SKIPS + 1)
-            self._trusted[port] = interface, skips
+            self._trusted[port] = skips
 
-    def skip_comparison(self, scope: str, interface: ContainerInterface) -> bool:
+    def suspect_all(self) -> None:
+        """Let no interface skip its next comparison."""
+        self._trusted.clear()
+
+    def skip_comparison(self, port: Port) -> bool:
         """Return whether an interface's periodic comparison can be skipped, and count it if so.
 
         That is the case if it was intact at the last one, and has had no notification since.
         """
-        port = scope, interface.ifname
-        intact, skips = self._trusted.get(port, (None, 0))
-        if not skips or intact != interface:
+        if not self._trusted.get(port):
             return False
-        self._trusted[port] = interface, skips - 1
+        self._trusted[port] -= 1
         return True
 
     def subscribe(self) -> None:
