@@ -48,7 +48,8 @@ async def follow(call: Call) -> StreamResponse:
         query = await _engine_query(call, filters)
         while True:
             try:
-                async with contextlib.aclosing(call.engine.events(call.version, query)) as lines:
+                lines = call.engine.lines(call.version, "/events", query)
+                async with contextlib.aclosing(lines):
                     async for line in lines:
                         await write(await _with_swarm_id(call, line))
             except UnavailableError:

@@ -136,11 +136,13 @@ class HostEngine:
         except UnavailableError as error:
             raise RefusedError(503, str(error)) from error
 
-    async def events(self, version: Version, query: Mapping[str, str]) -> AsyncGenerator[bytes]:
-        """Yield the engine's events as JSON lines. Yields nothing if there is no engine."""
+    async def lines(
+        self, version: Version, path: str, query: Mapping[str, str]
+    ) -> AsyncGenerator[bytes]:
+        """Yield the JSON lines of a stream, such as the events, or nothing without an engine."""
         client = await self._connect()
         if client is not None:
-            path = f"/v{text((await self.gap(version)).engine)}/events"
+            path = f"/v{text((await self.gap(version)).engine)}{path}"
             async with client.stream("GET", path, query=query) as content:
                 async for line in content:
                     yield line

@@ -1,0 +1,126 @@
+"""Handles ``/containers/NAME/stats``, adding the interfaces that the engine does not know.
+
+The agent puts some interfaces into a container itself, such as the one for published ports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+from swarm.docker.client import EngineError
+from swarm.docker.convert import Json
+from swarm.docker.process import answering_process
+from swarm.errors import HostError
+from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.responses import JSON_TYPE, Response, StreamResponse, Write
+
+PING_SECONDS: Final = 10.0
+"""Timeout for finding the engine's process. Without it, samples are passed on unchanged."""
+
+_ADDED: Final = re.compile(r"ingress0|gw0")
+_ADDED_OR_ATTACHED: Final = re.compile(rf"{_ADDED.pattern}|eth\d+")
+"""Names of our interfaces in Docker's containers. Podman may list its own under another name."""
+
+_COLUMNS: Final = {
+    "rx_bytes": 0,
+    "rx_packets": 1,
+    "rx_errors": 2,
+    "rx_dropped": 3,
+    "tx_bytes": 8,
+    "tx_packets": 9,
+    "tx_errors": 10,
+    "tx_dropped": 11,
+}
+"""The position of each of Docker's counters in a line of ``/proc/net/dev``."""
+
+_NEVER: Final = "0001-"
+"""The beginning of the time of a sample whose container is not running."""
+
+
+async def stats(call: Call) -> Response | StreamResponse:
+    is_stream = "stream" not in call.query or call.flag("stream")
+    container = _Container(call)
+    if not is_stream or call.flag("one-shot"):  # The engine refuses a stream of one shot.
+        response = await call.ask_engine(patient=True)
+        if response.status == 200:
+            response.body = await container.complete(response.body)
+        return response
+    response = await container.inspect()
+    if response.status != 200:
+        return response
+
+    async def produce(write: Write) -> None:
+        samples = call.engine.lines(call.version, f"{container.path}/stats", call.query)
+        with contextlib.suppress(EngineError):  # The container has just been removed.
+            async with contextlib.aclosing(samples):
+                async for sample in samples:
+                    await write(await container.complete(sample))
+
+    return StreamResponse(content_type=JSON_TYPE, produce=produce, follows=True)
+
+
+class _Container:
+    """Reads the counters of a container's interfaces, also after the container has restarted."""
+
+    def __init__(self, call: Call) -> None:
+        self.path = f"/containers/{quote(call.name, safe='')}"
+        self._engine = call.engine
+        self._pid = self._engine_pid = 0
+
+    async def inspect(self) -> Response:
+        """Look up the container's process, and return the engine's response."""
+        status, kind, body = await self._engine.forward("GET", f"{self.path}/json", None)
+        if status == 200:
+            container = json.loads(body)
+            self.path = f"/containers/{container['Id']}"
+            self._pid = container["State"]["Pid"]
+            if socket := self._engine.find():
+                with contextlib.suppress(OSError, HostError):
+                    self._engine_pid = await asyncio.to_thread(
+                        answering_process, socket, PING_SECONDS
+                    )
+        return Response(status=status, body=body, headers={"Content-Type": kind})
+
+    async def complete(self, line: bytes) -> bytes:
+        """Add the missing interfaces to one of the engine's samples."""
+        sample = json.loads(line.strip() or b"{}")
+        if sample.get("read", _NEVER).startswith(_NEVER):
+            return line
+        counters = _read_counters(self._engine_pid, self._pid)
+        if counters is None:
+            await self.inspect()
+            counters = _read_counters(self._engine_pid, self._pid) or {}
+        ours = _ADDED_OR_ATTACHED if (await self._engine.facts()).is_docker else _ADDED
+        listed = sample.get("networks") or {}
+        missing = [name for name in counters if ours.fullmatch(name) and name not in listed]
+        if not missing:
+            return line
+        sample["networks"] = listed | {name: counters[name] for name in missing}
+        return json.dumps(sample, separators=(",", ":")).encode() + b"\n"
+
+
+def _read_counters(engine_pid: int, pid: int) -> dict[str, Json] | None:
+    """Return the counters of a process's interfaces by name, or None if it has ended.
+
+    ``pid`` is valid in the engine's PID namespace. A process on the host's network has no
+    interfaces of its own.
+    """
+    process = Path(f"/proc/{engine_pid}/root/proc/{pid}")
+    try:
+        if (process / "ns/net").samefile(f"/proc/{engine_pid}/ns/net"):
+            return {}
+        table = (process / "net/dev").read_bytes()
+    except OSError:
+        return None
+    counters = {}
+    for line in table.splitlines()[2:]:
+        name, _, rest = line.decode(errors="replace").rpartition(":")
+        numbers = rest.split()
+        counters[name.strip()] = {key: int(numbers[column]) for key, column in _COLUMNS.items()}
+    return counters
