@@ -45,6 +45,7 @@ from swarmctl.diagnose.host import check_cgroups, check_host, judge_absent_daemo
 from swarmctl.diagnose.images import check_images
 from swarmctl.diagnose.members import judge_engine, judge_problem, judge_stalls
 from swarmctl.diagnose.nodes import Answer, Nodes
+from swarmctl.diagnose.proxies import check_traefik
 from swarmctl.diagnose.unencrypted import judge_unencrypted_traffic
 from swarmctl.policy.cluster import read_specs
 
@@ -125,6 +126,7 @@ def examine(
     progress("Looking for dropped packets")
     yield from judge_networks(ask_foreign(nodes, ForeignQuestion()))
     yield from check_images(client, facts)
+    yield from check_traefik(client, facts)
     yield from judge_unencrypted_traffic(facts)
 
 

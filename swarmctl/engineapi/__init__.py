@@ -15,6 +15,8 @@ handles requests about the swarm and proxies all others to the host's engine. St
   ``request``, ``responses``, ``parameters`` and ``errors``.
 - ``service_specs``, ``names``, ``sticky`` and ``policy_warnings`` provide defaults and warnings.
   ``compose_warnings`` is for users of Docker Compose beside a deployed project.
+  ``traefik_warnings`` is for services behind Traefik.
+- ``stats`` adds our interfaces to the statistics of containers.
 - ``known_networks`` tells the swarm's networks from the engine's, also without a quorum.
 - ``new_networks`` waits until the engines have a network.
 - ``versions`` translates requests between the API versions of the client and the engine.

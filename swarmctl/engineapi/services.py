@@ -31,6 +31,7 @@ from swarmctl.engineapi.service_specs import (
     with_defaults,
 )
 from swarmctl.engineapi.sticky import is_deployment, protect_data, unstick_warnings
+from swarmctl.engineapi.traefik_warnings import traefik_warnings
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
 _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE
@@ -96,6 +97,7 @@ async def create(call: Call) -> Response:
     await resolve_targets(call, spec.task.networks)
     warnings += mode_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec)
+    warnings += await traefik_warnings(call, spec)
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
     created = await call.daemon.manager("CreateService", request)
@@ -124,6 +126,7 @@ async def update(call: Call) -> Response:
         job.max_concurrent = job.max_concurrent or job.total_completions
     warnings += mode_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec, service.spec)
+    warnings += await traefik_warnings(call, spec, service.spec)
     if is_deployment(call, spec):
         warnings += _resume_warnings(service.spec, spec)
     if not _set_registry_auth(call, spec):

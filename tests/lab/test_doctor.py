@@ -106,3 +106,28 @@ def test_hosts_without_a_cluster_or_a_daemon(cluster: Cluster) -> None:
     assert result.returncode == 1
     assert "✗ daemon" in result.stdout
     assert "Fix: systemctl start swarm" in result.stdout
+
+
+@pytest.mark.long
+def test_a_service_that_traefik_may_not_reach_gets_a_warning(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    def create(name, *options):
+        idle = ("-d", "--replicas", "0", "--no-resolve-image", "--network", "doc-web")
+        result = cluster.attempt("m1", "service", "create", "--name", name, *idle, *options)
+        assert result.returncode == 0, result.stderr
+        return result.stderr
+
+    routed = ("--image", "git", "-p", "22", "--label", "traefik.enable=true")
+    cluster.network("doc-web")
+    assert "traefik.swarm.network=doc-web" in create("doc-git", *routed)
+    assert "traefik.swarm.network=doc-web" in examine(cluster, "m1")["traefik"]["Fix"]
+
+    (tmp_path / "traefik.yml").write_text("providers:\n  swarm:\n    network: doc-web\n")
+    cluster.swarm("m1", "config", "create", "doc-traefik", str(tmp_path / "traefik.yml"))
+    create("doc-proxy", "--image", "traefik", "--config", "doc-traefik")
+    assert "Traefik" not in create("doc-wiki", *routed)
+    assert "traefik" not in examine(cluster, "m1")
+    cluster.swarm("m1", "service", "rm", "doc-git", "doc-proxy", "doc-wiki")
+    cluster.swarm("m1", "config", "rm", "doc-traefik")
+    cluster.remove_network("doc-web")
