@@ -34,7 +34,7 @@ from manager.cluster.removed_networks import (
     tasks_to_detach,
 )
 from manager.cluster.services import has_external_scheduler
-from manager.cluster.tasks import is_active, remove_task
+from manager.cluster.tasks import is_active, is_live, remove_task
 from manager.store import Change, Store, Transaction, View
 from swarm.errors import InvariantError, SwarmError
 from swarm.model import Config, Network, Node, Secret, Service, Task, TaskState
@@ -209,7 +209,10 @@ def _surplus(view: View, service: Service, tasks: list[Task], limit: int) -> lis
     # The scheduler still needs a task that has the slot's state, or whose end it has not handled
     # yet.
     history = [task for task in ended if task.slot_state is None and not _is_unhandled(task, tasks)]
-    return history[: max(len(tasks) - max(limit, 1), 0)]
+    # A task that serves until it is replaced must not displace the record of why that has failed.
+    newest = max(tasks, key=lambda task: task.meta.created_at or 0)
+    kept = sum(is_active(task) and is_live(task) for task in tasks if task is not newest)
+    return history[: max(len(tasks) - kept - max(limit, 1), 0)]
 
 
 def _is_unhandled(task: Task, tasks: list[Task]) -> bool:

@@ -158,6 +158,18 @@ def test_a_rollback_revives_a_slot_unless_it_has_succeeded(world, state, count):
     assert (status(world), len(running(world))) == ("rollback_completed", count)
 
 
+def test_the_old_task_does_not_push_a_rejection_out_of_the_history(world):
+    deploy(world, world.spec("web"))
+    world.agents.cut_off.add("n2")
+    deploy(world, world.spec("web", behaviour="only on n2", attempts=1))
+    world.run(10)
+    assert len(tasks(world)) == 3
+    assert message(world).endswith("a new task was rejected")
+    world.agents.reconnect("n2")
+    world.run(10)
+    assert len(tasks(world)) == 2
+
+
 def test_the_cause_quotes_the_beginning_of_the_error(world):
     deploy(world, world.spec("web"))
     deploy(world, world.spec("web", behaviour="rejected"))
