@@ -124,6 +124,25 @@ def test_advice_about_services_and_settings(operator, tmp_path):
     assert "read-only" in operator.swarm("client-cert ls")
 
 
+def test_advice_about_an_old_version(operator, tmp_path):
+    settings = "--restart-condition none --update-failure-action continue --update-monitor 1s"
+    operator.swarm(
+        f"service create -d --name shop {settings} --update-order start-first sleep 9999"
+    )
+    operator.await_running("shop")
+    operator.swarm(f"service update -d --mount-add type=bind,src={tmp_path}/new,dst=/mnt shop")
+    finding = operator.finding("shop is not up to date")
+    assert "old version still runs in 1 task: a new task " in finding["effect"]
+    assert "old version still runs in 1 task: a new task " in operator.swarm("service ls")
+    assert "old version" not in operator.swarm("service ls --format json")
+    (tmp_path / "new").mkdir()
+    assert "'swarm service update shop'" in finding["fix"]
+    operator.swarm("service update --detach=false shop")
+    assert "old version" not in operator.swarm("service ls -f name=shop")
+    eventually(lambda: operator.findings("shop is not up to date"), [])
+    operator.swarm("service rm shop")
+
+
 def test_advice_about_refused_connections(operator):
     operator.swarm("network create --policy enforce guarded")
     create = "service create -d --network guarded --constraint node.hostname==m1"

@@ -9,7 +9,7 @@ import pytest
 from support.harness import seeds
 from support.lab.releases import PROJECT, Release
 from support.managers.scheduling import outages, reports, scenario, versions, waits
-from support.managers.scheduling.queries import deploy
+from support.managers.scheduling.queries import deploy, running
 from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.cluster import file_versions, offload, schedules
@@ -29,6 +29,7 @@ from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot
 from manager.scheduler.starts import Starter
 from manager.scheduler.updates import Update
+from swarm.model import NodeAvailability
 from swarm.reports.rollout import RolloutWait, SlotPhase, WaitCause, monitor_wait
 from swarm.specs import update_config_of
 from swarm.util.durations import SECOND
@@ -62,7 +63,6 @@ def test_the_rules_hold_while_the_store_changes_during_each_plan(monkeypatch):
         (updates, "update_config_of", without_parallelism, "parallelism|too many replicas"),
         (planner._Planner, "_is_stranded", lambda *_: False, outages.GIVEN_UP),
         (Handover, "_is_prepared", lambda *_: True, outages.UNPREPARED),
-        (Handover, "reserve", lambda *_: True, outages.TOO_FEW),
         (Update, "failure", lambda *_: None, "completed although a task has failed"),
         (Update, "completion", lambda *_: None, f"an update never ends|{waits.SILENT}"),
         (planner, "after_restart", lambda _, state, now: state, "restart|too fast"),
@@ -169,6 +169,25 @@ def test_the_checks_find_a_task_that_is_never_evicted():
         pytest.raises(AssertionError, match="a task stays on an excluded node"),
     ):
         exclude_node()
+
+
+def test_the_checks_find_an_update_that_leaves_too_few_replicas():
+    """Few seeds lose a replica just before an update stops another, so this test does it."""
+
+    def drain_updated_replica():
+        with running_world() as world:
+            deploy(world, world.spec("web", replicas=3, host_port=80))
+            deploy(world, world.spec("web", replicas=3, host_port=80, update_delay=20))
+            world.run(8)
+            world.set_availability(running(world)[-1].node_id, NodeAvailability.DRAIN)
+            world.run(30)
+
+    drain_updated_replica()
+    with (
+        patch.object(Handover, "reserve", lambda *_: True),
+        pytest.raises(AssertionError, match=outages.TOO_FEW),
+    ):
+        drain_updated_replica()
 
 
 _COLLECT_FAILURES = """
