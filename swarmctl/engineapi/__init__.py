@@ -14,6 +14,7 @@ handles requests about the swarm and proxies all others to the host's engine. St
   ``disk_usage``, ``services``, ``logs``, ``secrets_configs`` and ``events``. They share
   ``request``, ``responses``, ``parameters`` and ``errors``.
 - ``service_specs``, ``names``, ``sticky`` and ``policy_warnings`` provide defaults and warnings.
+  ``kept_labels`` protects services from tools that send no labels.
   ``compose_warnings`` is for users of Docker Compose beside a deployed project.
   ``traefik_warnings`` is for services behind Traefik.
 - ``stats`` adds our interfaces to the statistics of containers.

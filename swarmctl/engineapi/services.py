@@ -11,7 +11,7 @@ from google.protobuf.json_format import MessageToDict
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import rollouts_pb2
 from swarm.contract import PAUSED_LABEL, PROCESS_KIND
-from swarm.docker.convert import Json, to_json, to_text
+from swarm.docker.convert import Json, fields, to_json, to_text
 from swarm.docker.jobs import job_size
 from swarm.identity.ids import ID_LENGTH
 from swarm.settings.label_values import is_on
@@ -19,6 +19,7 @@ from swarmctl.engineapi.access_warnings import access_warnings
 from swarmctl.engineapi.compat_images import constrain_for_older_managers
 from swarmctl.engineapi.daemon import MAX_VALUES
 from swarmctl.engineapi.errors import RefusedError, not_found
+from swarmctl.engineapi.kept_labels import keep_protection
 from swarmctl.engineapi.names import random_name, unused_name
 from swarmctl.engineapi.networks import resolve_targets
 from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings
@@ -109,7 +110,8 @@ async def create(call: Call) -> Response:
 
 async def update(call: Call) -> Response:
     service = await call.daemon.find("service", call.name)
-    spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
+    body = await call.body()
+    spec, warnings = read_spec(specs_pb2.ServiceSpec, body)
     # For a service that runs a host command, the API shows its program as the image.
     current = to_json(service.spec.task).get("ContainerSpec", {}).get("Image", "")
     if spec.task.container.image == f"{current}:latest":  # The docker command adds this tag.
@@ -124,6 +126,8 @@ async def update(call: Call) -> Response:
         # "service scale" sets only the completions, and no docker command changes the concurrency.
         job = spec.replicated_job
         job.max_concurrent = job.max_concurrent or job.total_completions
+    if "labels" not in fields(body) and call.query.get("rollback") != "previous":
+        warnings += await keep_protection(call, spec, service.spec)
     warnings += mode_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec, service.spec)
     warnings += await traefik_warnings(call, spec, service.spec)

@@ -41,7 +41,7 @@ def is_deployment(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
     """Return whether a request comes from ``stack deploy`` rather than ``service update``.
 
     Only ``service update`` sends ``registryAuthFrom``. Requests from other programs never count as
-    deployments, because their specs must be stored exactly as sent.
+    deployments, because the labels that they send must be stored as they are.
     """
     is_edit = "registryAuthFrom" in call.query or call.query.get("rollback") == "previous"
     return call.from_docker_command and STACK_LABEL in spec.annotations.labels and not is_edit

@@ -249,6 +249,45 @@ async def test_commands_that_once_ran_are_accepted(
 
 
 @pytest.mark.long
+async def test_an_update_without_labels_keeps_the_protective_ones(swarm: Any, cli: Cli) -> None:
+    post = partial(asyncio.to_thread, Api(f"unix://{swarm.run_dir / MANAGER_SOCKET}").call, "POST")
+    await post("/networks/create", {"Name": "blue", "Driver": "overlay"})
+
+    def spec(published: int = 5433, target: int = 5432, network: str = "blue") -> dict[str, Any]:
+        port = {"PublishedPort": published, "TargetPort": target, "PublishMode": "host"}
+        task = {"ContainerSpec": {"Image": "a"}, "Networks": [{"Target": network}]}
+        return {"Name": "db", "TaskTemplate": task, "EndpointSpec": {"Ports": [port]}}
+
+    async def update(body: dict[str, Any]) -> tuple[dict[str, str], str]:
+        version = swarm.view.services.find("db").meta.version.index
+        answer = await post(path("services", "db", "update", version=version), body)
+        labels = swarm.view.services.find("db").spec.annotations.labels
+        return dict(labels), " ".join(answer["Warnings"] or ())
+
+    general = {"overswarm.sticky": "true", "overswarm.allow": "none"}
+    outbound = {"overswarm.outbound": "none"}
+    of_port = {"overswarm.clients.5433": "192.0.2.0/28", "overswarm.publish.5433": "192.0.2.0/24"}
+    moved = {key.replace("5433", "5434/tcp"): value for key, value in of_port.items()}
+    original = spec() | {"Labels": general | outbound | of_port | {"team": "blue"}}
+    await post("/services/create", original)
+    for body, expected, warning in (
+        (spec(), general | outbound | of_port, "db keeps overswarm.allow, overswarm.clients.5433"),
+        (spec(5434), general | outbound | moved, "overswarm.clients.5434/tcp"),
+        (spec(80, 80), general | outbound, "db loses overswarm.clients.5433"),
+        (spec(network="host"), general, "is now open to all clients"),
+        (spec() | {"Labels": {}}, {}, "is now open to all clients"),
+        (spec() | {"labels": None}, {}, "is now open to all clients"),
+    ):
+        await update(original)
+        labels, warnings = await update(body)
+        assert labels == expected
+        assert warning in warnings
+    await update(spec() | {"Labels": outbound})
+    await cli("update", "--label-rm", "overswarm.outbound", "db")
+    assert not swarm.view.services.find("db").spec.annotations.labels
+
+
+@pytest.mark.long
 async def test_requests_that_once_ran_are_accepted(swarm: Any, api: None) -> None:
     post = partial(asyncio.to_thread, Api(f"unix://{swarm.run_dir / MANAGER_SOCKET}").call, "POST")
     secret = await post("/secrets/create", {"Name": "key", "Data": "eA=="})
