@@ -43,7 +43,11 @@ LAST = (
 """These start gRPC's threads in pytest, which the other tests fork."""
 REAL_TIME = ("half_migrated",)
 """These have their timeouts and heartbeat period for the real clock."""
-RELEASES = {"previous_release": releases.LAST, "release_without_esp_in_udp": releases.FOURTH}
+RELEASES = {
+    "previous_release": releases.LAST,
+    "release_without_encrypted_cache": releases.EIGHTH,
+    "release_without_esp_in_udp": releases.FOURTH,
+}
 """The commit that each fixture provides. Building a release in the guest would take minutes."""
 
 Results = dict[str, list[tuple[str, str]]]
@@ -288,6 +292,12 @@ def network() -> Any:
 def previous_release(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
     """The latest release, which was prepared outside the guest."""
     return _unpack(releases.LAST, tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture
+def release_without_encrypted_cache(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
+    """Release 0.7.0, the last one whose fast path leaves out encrypted networks."""
+    return _unpack(releases.EIGHTH, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture

@@ -292,7 +292,23 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(lab, release_without_es
 
 
 @pytest.mark.release
-def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(lab, previous_release):
+def test_the_last_release_is_upgraded_and_restored_without_loss(lab, previous_release):
+    with previous_release.daemons():
+        lab.build(PAIR)
+    site = connect(lab)
+    downgrade = partial(releases.downgrade, release=previous_release)
+    with site.connections(PAIR) as use_connection, site.without_loss():
+        for install, host in (releases.upgrade, "m1"), (releases.upgrade, "w1"), (downgrade, "w1"):
+            install(lab, host)
+            lab.await_ready("m1", 2)
+            site.rotate_keys()
+            use_connection()
+
+
+@pytest.mark.release
+def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
+    lab, release_without_encrypted_cache
+):
     """Each combination of releases negotiates new keys, also after a downgrade.
 
     Release 0.7.0 caches no encrypted connection, and its routers do so only once the operator asks.
@@ -302,7 +318,7 @@ def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(lab, previous_rel
         with lab.client(host) as client:
             return client.info().fast_path
 
-    with previous_release.daemons():
+    with release_without_encrypted_cache.daemons():
         lab.build(PAIR)
     site = connect(lab)
     with site.connections(PAIR) as use_connection, site.talk() as talk:
@@ -321,7 +337,7 @@ def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(lab, previous_rel
         lab.await_ready("m1", 2)
         assert site.is_cached(talk, "w1")
         with site.without_loss(), chatting(talk):
-            releases.downgrade(lab, "w1", previous_release)
+            releases.downgrade(lab, "w1", release_without_encrypted_cache)
             lab.await_ready("m1", 2)
             site.rotate_keys()
             use_connection()
