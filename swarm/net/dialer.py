@@ -160,8 +160,9 @@ class TlsDialer:
         self._logger = log
         if logger is not None:
             renderer = structlog.processors.LogfmtRenderer(key_order=["event"])
-            processors = [structlog.processors.format_exc_info, renderer]
-            self._logger = structlog.wrap_logger(logger, processors)
+            self._logger = structlog.wrap_logger(
+                logger, [structlog.processors.format_exc_info, renderer]
+            )
         self._redirects = redirects or {}
         self._credentials = credentials
         self._context = None if credentials is None else client_context(credentials)
