@@ -60,6 +60,9 @@ from swarm.util.ip import IPAddress
 MAX_ITEMS: Final = 1000
 """Maximum number of references, tunnels or targets in a query, and of endpoints in an answer."""
 
+ENGINE_SECONDS: Final = 2.0
+"""How long a slow engine may delay the answer about its node."""
+
 _EVERYWHERE: Final = (ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_network("::/0"))
 
 T = TypeVar("T")
@@ -243,9 +246,10 @@ class Answers:
 
     async def _node(self) -> NodeFacts:
         member = self._member
-        disk, disks = await asyncio.gather(
+        disk, disks, engine_problems = await asyncio.gather(
             self._disks.of_state(member.settings.state_dir),
             self._disks.of_engine(member.engine.last),
+            self._engine_problems(),
         )
         running = member.running
         facts = NodeFacts(
@@ -276,6 +280,7 @@ class Answers:
         )
         if running.dataplane is not None:
             problems = await running.dataplane.preflight() + await self._port_warnings()
+            problems += engine_problems
             for text, remedy in cgroups.missing_controllers().values():
                 problems += (Problem(text=text, remedy=remedy),)
             stats = running.dataplane.stats()
@@ -301,6 +306,15 @@ class Answers:
                 gossip_missing=missing_hosts(running.gossip.members()),
             )
         return facts
+
+    async def _engine_problems(self) -> tuple[Problem, ...]:
+        engine = self._member.engine
+        if engine.last is None or not engine.is_up:
+            return ()
+        try:
+            return await asyncio.wait_for(engine.last.problems(), ENGINE_SECONDS)
+        except (SwarmError, TimeoutError):  # An outage is reported on its own.
+            return ()
 
     async def _port_warnings(self) -> tuple[Problem, ...]:
         """Return the conflicts between the routing mesh and the host's programs and firewall."""

@@ -26,6 +26,7 @@ from agent.lifecycle.processes import readable
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import PreconditionError, UnavailableError
 from swarm.model import EngineDescription, NodeDescription
+from swarm.reports.problems import Problem
 
 PODMAN_PING: Final = 10.0
 IDLE_PODMAN_PING: Final = 300.0
@@ -106,6 +107,10 @@ class Adapter(ABC):
         """Return whether a container was stopped by a shutdown of the host or the engine."""
         booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
         return finished_at < booted_at
+
+    async def problems(self) -> tuple[Problem, ...]:
+        """Return the faults of an engine that answers, for the doctor."""
+        return ()
 
     async def data_paths(self) -> tuple[str, ...]:
         """Return the directories of images, containers and volumes, as the engine sees them."""

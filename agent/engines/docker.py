@@ -11,6 +11,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -24,12 +25,13 @@ from agent.engines.userns import IdMap, id_maps
 from agent.networks.attachment import MAX_ALIASES, MAX_LINKS, MAX_NAME
 from agent.networks.network import is_overlay, overlay_network
 from swarm.contract import SHORT_ID, TASK_LABEL
-from swarm.docker import process
-from swarm.docker.address_pools import Pool, docker_pools
+from swarm.docker import process, reloads
+from swarm.docker.address_pools import Pool
 from swarm.docker.client import Engine, EngineError
 from swarm.docker.network_copies import original_name
-from swarm.errors import SwarmError, UnavailableError
+from swarm.errors import HostError, SwarmError, UnavailableError
 from swarm.model import Driver, IPAMOptions, Network, NodeDescription
+from swarm.reports.problems import Problem
 from swarm.util.disk import on_disk
 from swarm.util.ip import IPNetwork
 
@@ -129,7 +131,9 @@ class Docker(Adapter):
         self._warnings: frozenset[str] = frozenset()
         self._changes = 0  # restarts and events that may have changed the description
         self._described: _Described | None = None
+        self._info: Mapping[str, Any] = {}  # the source of the description
         self._pools: tuple[Pool, ...] = ()
+        self._reloaded_at = 0.0
 
     async def close(self) -> None:
         await self.api.close()
@@ -151,6 +155,7 @@ class Docker(Adapter):
             kind = str(event.get("Type"))
             action = str(event.get("Action"))
             if kind == "daemon":
+                self._reloaded_at = time.time()
                 self._changes += 1
                 continue
             if (kind, action) == ("network", "create"):  # its driver may be new to the engine
@@ -186,6 +191,7 @@ class Docker(Adapter):
     async def _read_description(self) -> NodeDescription:
         info = await self.api.call("GET", "/info")
         facts = engine_facts(info, await self.api.call("GET", "/plugins") or ())
+        self._info = info
         self._data_root = str(info.get("DockerRootDir") or "")
         self._data_paths = data_paths(info)
         self.keeps_containers = bool(info.get("LiveRestoreEnabled"))
@@ -204,6 +210,9 @@ class Docker(Adapter):
         Docker recreates its default bridge network at startup, after stopping leftover containers.
         That network's creation time therefore marks the last restart.
         """
+        if self.keeps_containers:
+            with contextlib.suppress(SwarmError):
+                await self.describe()  # It may have restarted without live-restore.
         if not self.keeps_containers:
             try:
                 if finished_at < await self._get("/networks/bridge", _created, client=self.plain):
@@ -213,6 +222,38 @@ class Docker(Adapter):
             except EngineError:
                 pass  # The container runs without that network.
         return await super().has_interrupted(finished_at)
+
+    async def problems(self) -> tuple[Problem, ...]:
+        await self.describe()
+        if not await self._was_reloaded(self._info):
+            return ()
+        lost = await self._read_process(partial(reloads.lost_on_reload, self._info))
+        if not lost:
+            return ()
+        text = f"Docker has reloaded its configuration, and so has lost: {', '.join(lost)}"
+        remedy = "restart Docker there, which restarts its containers: systemctl restart docker"
+        return (Problem(text=text, remedy=remedy),)
+
+    async def _was_reloaded(self, info: Mapping[str, Any]) -> bool:
+        """Look for traces of a reload. The engine itself remembers only its last 256 events."""
+        query = {"since": "1", "until": f"{time.time():.6f}", "filters": '{"event":["reload"]}'}
+        async with self.api.stream("GET", "/events", query=query) as events:
+            if reloads.hides_pools(info) or await events.readline():
+                return True
+        launched_at = await self._read_process(process.launched_at)
+        if self._reloaded_at > launched_at:
+            return True
+        # Only an engine that starts with live-restore keeps its predecessor's default network.
+        has_restored = await self._get("/networks/bridge", _created) < launched_at
+        return has_restored and not info.get("LiveRestoreEnabled")
+
+    async def _read_process(self, read: Callable[[Path], T]) -> T:
+        """Call ``read`` with dockerd's ``/proc`` directory. Raises HostError."""
+        try:
+            pid = await on_disk(process.answering_process, self.path, PING_SECONDS)
+            return await on_disk(read, Path(f"/proc/{pid}"))
+        except OSError as error:
+            raise HostError(f"cannot read dockerd's settings: {error}") from error
 
     async def _get(
         self,
@@ -264,14 +305,9 @@ class Docker(Adapter):
 
     async def name_servers(self) -> tuple[str, ...]:
         """Return the name servers that dockerd is set to use instead of the host's."""
-
-        def read() -> tuple[str, ...]:
-            pid = process.answering_process(self.path, PING_SECONDS)
-            return process.name_servers(Path(f"/proc/{pid}"))
-
         try:
-            return await on_disk(read)
-        except (SwarmError, OSError) as error:
+            return await self._read_process(process.name_servers)
+        except SwarmError as error:
             log.warning("engine.dns.unknown", reason=str(error), remedy="give the service --dns")
             return ()
 
@@ -328,15 +364,32 @@ class Docker(Adapter):
                 containers.append(await self._get(f"/containers/{container_id}/json", dict))
         return containers
 
-    async def failed_restarts(self) -> dict[str, str]:
-        """Map the ID of each exited container with a restart policy to its last start error."""
-        errors = {}
+    async def missed_restarts(self, errors: re.Pattern[str]) -> list[str]:
+        """Return the IDs of the containers that stay stopped in spite of their restart policy.
+
+        Either their start has failed with one of ``errors``, or a starting dockerd stopped them.
+        """
+        missed = []
         for container in await self._stopped():
-            if container["State"]["Status"] != "exited":
+            state = container["State"]
+            policy = container["HostConfig"]["RestartPolicy"]["Name"]
+            if state["Status"] != "exited" or policy in {"", "no"}:
                 continue
-            if container["HostConfig"]["RestartPolicy"]["Name"] not in {"", "no"}:
-                errors[container["Id"]] = container["State"]["Error"]
-        return errors
+            seems_manual = policy == "unless-stopped" and not state["Error"]
+            if errors.search(state["Error"]) or (
+                seems_manual and await self._was_starting(state["FinishedAt"])
+            ):
+                missed.append(container["Id"])
+        return missed
+
+    async def _was_starting(self, timestamp: str) -> bool:
+        """Return whether dockerd was starting at that time, and so served no requests yet."""
+        moment = datetime.fromisoformat(timestamp).timestamp()
+        try:
+            ready_at = await self._get("/networks/bridge", _created)
+            return await self._read_process(process.launched_at) < moment < ready_at
+        except (EngineError, HostError):  # there is no such network, or dockerd is not visible
+            return False
 
     async def start(self, container_id: str) -> None:
         path = f"/containers/{container_id}/start"
@@ -360,8 +413,16 @@ class Docker(Adapter):
         )
 
     async def address_pools(self) -> tuple[Pool, ...]:
-        """Return the pools of the engine's own networks, which change only when it restarts."""
-        self._pools = self._pools or await self._get("/info", docker_pools)
+        """Return the pools of the engine's own networks, or none if they are unknown.
+
+        They change only when it restarts.
+        """
+        if not self._pools:
+            info = await self._get("/info", dict)
+            try:
+                self._pools = await reloads.engine_pools(info, self.path)
+            except HostError as error:
+                log.warning("engine.subnets.unreserved", reason=str(error))
         return self._pools
 
     async def networks(self) -> list[EngineNetwork]:

@@ -3,6 +3,10 @@
 Docker applies a restart policy when a container exits, but not when it fails to start. It does
 store the error, even across a reboot, so this module needs no state. For Podman, see
 :mod:`agent.engines.cni.restarts`.
+
+A migration can leave ``live-restore`` on until Docker's next start. That start stops the surviving
+containers as if the user had done so, which disables the policy ``unless-stopped``. They are
+restarted here too.
 """
 
 from __future__ import annotations
@@ -56,14 +60,13 @@ async def after_outages(
 
 
 async def restart_failed(docker: Docker) -> bool:
-    """Start the containers that failed because of our driver. Return whether all have started."""
+    """Start the containers that Docker has given up on. Return whether all have started."""
     try:
-        failed = await docker.failed_restarts()
+        missed = await docker.missed_restarts(_OUR_FAILURE)
     except SwarmError as error:
         log.debug("containers.unknown", reason=str(error))
         return False
-    ours = [name for name, reason in failed.items() if _OUR_FAILURE.search(reason)]
-    return all(await asyncio.gather(*(_start(docker, name) for name in ours)))
+    return all(await asyncio.gather(*(_start(docker, name) for name in missed)))
 
 
 async def _start(docker: Docker, container_id: str) -> bool:

@@ -10,7 +10,8 @@ Start reading at ``client`` or ``convert``.
   ``go_format`` and ``go_literals``.
 - ``task_templates`` expands the templates in services, secrets and configs.
 - ``file_targets`` resolves the paths of secrets, configs and mounts in a container.
-- ``process`` reads dockerd's command line and configuration file.
+- ``process`` reads dockerd's command line and configuration file, and ``reloads`` knows which
+  settings it loses in a reload.
 - ``jobs`` interprets zero values in job specs.
 - ``predefined`` defines the networks ``host`` and ``bridge``.
 - ``address_pools`` finds free subnets in the pools of an engine.

@@ -18,6 +18,7 @@ from swarm.errors import HostError
 DEFAULT_CONFIG: Final = "/etc/docker/daemon.json"
 
 _CREDENTIALS: Final = struct.Struct("3i")
+_SHORT_FLAGS: Final = {"host": "-H", "pidfile": "-p"}
 
 
 def answering_process(path: Path, timeout: float) -> int:
@@ -46,11 +47,14 @@ def read_strings(path: Path) -> list[str]:
 
 
 def flag_values(argv: Sequence[str], name: str) -> Iterator[str]:
-    """Yield each value given as ``--name VALUE`` or ``--name=VALUE`` on a command line."""
+    """Yield each value given as ``--name VALUE`` or ``--name=VALUE``, or with the short flag."""
+    short = _SHORT_FLAGS.get(name)
     for word, following in zip(argv, [*argv[1:], ""], strict=False):
         key, has_value, value = word.partition("=")
         if key == f"--{name}":
             yield value if has_value else following
+        elif short and word.startswith(short):
+            yield word.removeprefix(short).removeprefix("=") or following
 
 
 def parse_settings(text: str | None) -> dict[str, Any]:
@@ -62,22 +66,45 @@ def parse_settings(text: str | None) -> dict[str, Any]:
     raise HostError("Docker's configuration file is not a JSON object, so Docker would not start")
 
 
-def exec_root(proc: Path) -> str:
-    """Return the directory of dockerd's runtime state, given its ``/proc`` directory.
+def setting(proc: Path, key: str, flag: str = "") -> list[Any]:
+    """Return the values of a setting on dockerd's command line, or else in its file.
+
+    ``proc`` is its ``/proc`` directory. ``flag`` is the flag's name, if that differs from ``key``.
 
     Raises:
         HostError, OSError: its configuration cannot be read.
     """
-    chosen = next(flag_values(read_strings(proc / "cmdline"), "exec-root"), "")
-    if not chosen:
-        with contextlib.suppress(FileNotFoundError):
-            settings = parse_settings(_config_path(proc).read_text(errors="replace"))
-            chosen = str(settings.get("exec-root") or "")
-    return chosen or "/var/run/docker"
+    if values := list(flag_values(read_strings(proc / "cmdline"), flag or key)):
+        return values
+    try:
+        value = parse_settings(_config_path(proc).read_text(errors="replace")).get(key) or []
+    except FileNotFoundError:
+        return []
+    return value if isinstance(value, list) else [value]
+
+
+def exec_root(proc: Path) -> str:
+    """Return the directory of dockerd's runtime state. Raises the errors of :func:`setting`."""
+    return str(next(iter(setting(proc, "exec-root")), "/var/run/docker"))
+
+
+def launched_at(proc: Path) -> float:
+    """Return the time at which dockerd wrote its PID file. Raises the errors of :func:`setting`.
+
+    Unlike the process's start time, it remains comparable with Docker's own timestamps when the
+    clock is set.
+    """
+    name = str(next(iter(setting(proc, "pidfile")), "/run/docker.pid"))
+    # Avoid /var/run: it is an absolute symlink, which would resolve outside dockerd's root.
+    return _own_path(proc, name.replace("/var/run/", "/run/", 1)).stat().st_mtime
 
 
 def _config_path(proc: Path) -> Path:
     name = next(flag_values(read_strings(proc / "cmdline"), "config-file"), DEFAULT_CONFIG)
+    return _own_path(proc, name)
+
+
+def _own_path(proc: Path, name: str) -> Path:
     return proc / ("root" if name.startswith("/") else "cwd") / name.lstrip("/")
 
 

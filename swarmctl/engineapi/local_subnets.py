@@ -11,9 +11,13 @@ from collections.abc import Iterable
 from ipaddress import ip_network
 from typing import Final
 
-from swarm.docker.address_pools import docker_pools, free_parts
+import structlog
+
+from swarm.docker.address_pools import free_parts
 from swarm.docker.convert import Json, fields
 from swarm.docker.network_copies import ENGINE_DRIVER
+from swarm.docker.reloads import engine_pools
+from swarm.errors import HostError
 from swarm.util.ip import IPNetwork
 from swarmctl.engineapi.known_networks import known_networks
 from swarmctl.engineapi.objects import network_json
@@ -22,6 +26,8 @@ from swarmctl.engineapi.request import Call
 
 CHOOSING: Final = asyncio.Lock()
 """Held from the choice of a subnet until its network exists, so that no two get the same one."""
+
+log = structlog.get_logger(component="engineapi")
 
 
 def has_automatic_ipv6(body: Json) -> bool:
@@ -40,9 +46,15 @@ def has_automatic_ipv6(body: Json) -> bool:
 
 async def choose_ipv6_subnet(call: Call, body: Json) -> None:
     """Add a free IPv6 subnet to the request, if Docker would choose one of an overlay network."""
-    pools = [
-        pool for pool in docker_pools(await call.engine.get("/info")) if pool.base.version == 6
-    ]
+    info = await call.engine.get("/info")
+    path = call.engine.find()
+    if info is None or path is None:
+        return  # the request itself reports that
+    try:
+        pools = [pool for pool in await engine_pools(info, path) if pool.base.version == 6]
+    except HostError as error:
+        log.warning("engine.pools.unknown", reason=str(error))
+        return
     if not pools:
         return
     networks = await call.engine.get("/networks") or ()
