@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from swarm.errors import HostError, SwarmError
+from swarm.reports.migration import Code
 
 
 class Subject(NamedTuple):
@@ -23,7 +24,7 @@ class Findings(list[dict[str, str]]):
         return any(finding["Severity"] == "error" for finding in self)
 
     def add(
-        self, subject: Subject, code: str, problem: str, advice: str, *, is_error: bool
+        self, subject: Subject, code: Code, problem: str, advice: str, *, is_error: bool
     ) -> None:
         finding = {
             "Severity": "error" if is_error else "warning",
@@ -39,6 +40,6 @@ class Findings(list[dict[str, str]]):
 
     def refuse(self, subject: Subject, error: SwarmError, advice: str, *, is_error: bool) -> None:
         """Record that the agent refused something. That is a warning if it does not run here."""
-        code = "kernel" if isinstance(error, HostError) else "unsupported"
+        code = Code.KERNEL if isinstance(error, HostError) else Code.UNSUPPORTED
         problem = str(error) if is_error else f"this host could not run it: {error}"
         self.add(subject, code, problem, advice, is_error=is_error)

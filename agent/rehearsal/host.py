@@ -20,6 +20,7 @@ from swarm.errors import HostError
 from swarm.linux import libc
 from swarm.linux.netns import own_netns
 from swarm.model import Network
+from swarm.reports.migration import Code
 from swarm.settings.routes import overlap_warning
 
 _ON_DEMAND: Final = frozenset({"encrypted networks", "multicast"})
@@ -35,7 +36,7 @@ def try_kernel(node: Subject, findings: Findings, *, ipv6: bool) -> None:
         has_fallback = feature.optional and purpose != "large networks"
         if feature.error and purpose not in _ON_DEMAND and not has_fallback:
             problem = f"this host cannot use {feature.name}, which Overswarm needs for {purpose}"
-            findings.add(node, "kernel", problem, feature.error, is_error=not feature.optional)
+            findings.add(node, Code.KERNEL, problem, feature.error, is_error=not feature.optional)
 
 
 def warn_of_overlaps(networks: Iterable[Network], findings: Findings) -> None:
@@ -45,7 +46,7 @@ def warn_of_overlaps(networks: Iterable[Network], findings: Findings) -> None:
     for network in filter(is_overlay, networks):
         if problem := overlap_warning(network, routes):
             subject = Subject("network", network.id, network.spec.annotations.name)
-            findings.add(subject, "overlap", problem, advice, is_error=False)
+            findings.add(subject, Code.OVERLAP, problem, advice, is_error=False)
 
 
 def leave_host(settings: DataplaneSettings, scratch: Path) -> None:

@@ -12,10 +12,11 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 from manager.cluster.network_spec import OVERLAY
-from manager.migrate.report import Code, Finding
+from manager.migrate.report import Finding
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
 from swarm.contract import LAYER2_OPTION
 from swarm.docker.network_choice import NetworkChoice, has_net_admin
+from swarm.reports.migration import Code
 from swarm.settings.network_options import is_bridged
 from swarm.settings.router_settings import router_settings
 
@@ -181,6 +182,16 @@ def _listed(names: Collection[str]) -> str:
 
 def _finding(code: Code, network: objects_pb2.Network, problem: str, advice: str) -> Finding:
     name = network.spec.annotations.name
+    if code is Code.BRIDGED:
+        late = "nothing, unless it needs a policy or the fast path: then create it again afterwards"
+    else:
+        late = _unless(f"create the network again afterwards, with --opt {LAYER2_OPTION}=true")
     return Finding(
-        code=code, kind="network", id=network.id, name=name, problem=problem, advice=advice
+        code=code,
+        kind="network",
+        id=network.id,
+        name=name,
+        problem=problem,
+        advice=advice,
+        late_advice="" if code is Code.BAD_CHOICE or _obstacles(network) else late,
     )

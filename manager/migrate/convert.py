@@ -9,6 +9,8 @@ updated in a transaction that is discarded, and the scheduler plans for the resu
 
 from __future__ import annotations
 
+import contextlib
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -27,8 +29,9 @@ from manager.cluster.service_spec import check_service_spec, service_networks
 from manager.cluster.services import ACTIVE, PAUSED, update_service
 from manager.migrate.bridging import Bridging
 from manager.migrate.docker_state import DockerState
-from manager.migrate.report import Code, Finding, hostname_of
+from manager.migrate.report import Finding, hostname_of
 from manager.migrate.sealing import parse_untrusted
+from manager.migrate.unfinished import explain_update, keep_restart_delays
 from manager.process.task_reaper import surplus_history
 from manager.scheduler.planner import plan_service
 from manager.store import StoreObject, TableId, View, holds_addresses, vnis_of
@@ -63,6 +66,7 @@ from swarm.model import (
     TaskState,
     Version,
 )
+from swarm.reports.migration import Code
 from swarm.settings import policy
 
 _MESSAGES: Final[dict[TableId, Any]] = {
@@ -125,6 +129,7 @@ class _Conversion:
         self._snapshot = store_pb2.StoreSnapshot(format=FORMAT)
         self._findings: list[Finding] = []
         self._refused: set[str] = set()
+        self._tasks: dict[str, list[objects_pb2.Task]] = defaultdict(list)  # by service ID
 
     def run(self, choice: NetworkChoice) -> Converted:
         # Convert each kind of object after the kinds that it refers to.
@@ -175,7 +180,15 @@ class _Conversion:
             yield parse_untrusted(_MESSAGES[table], data)
 
     def _add_finding(
-        self, code: Code, kind: str, object_id: str, name: str, problem: str, advice: str
+        self,
+        code: Code,
+        kind: str,
+        object_id: str,
+        name: str,
+        problem: str,
+        advice: str,
+        *,
+        late_advice: str = "",
     ) -> None:
         finding = Finding(
             code=code,
@@ -184,6 +197,7 @@ class _Conversion:
             name=name or object_id,
             problem=problem,
             advice=advice,
+            late_advice=late_advice,
         )
         self._findings.append(finding)
 
@@ -359,6 +373,7 @@ class _Conversion:
                 hostname_of(node),
                 "it is down, and returns only if it already knew this host as a manager",
                 "start it before the migration, or let it join again afterwards",
+                late_advice="if it stays down once it is started, let it join again",
             )
 
     def _check_service(self, service: Service) -> None:
@@ -376,6 +391,11 @@ class _Conversion:
             if task.id in self._drained and task.status.state != TaskState.COMPLETE
         }
         emptied -= {_slot(task) for task in tasks if not _is_stopping(task)}
+        for task in tasks:
+            self._tasks[task.service_id].append(task)
+        for service in self._view.services.all():
+            with contextlib.suppress(WireError):  # storing the task reports that
+                keep_restart_delays(self._view, service, self._tasks[service.id])
         for task in tasks:
             state = task.status.state
             is_missing = state < TaskState.ASSIGNED or _slot(task) in emptied
@@ -433,8 +453,7 @@ class _Conversion:
         status = service.update_status
         if status is not None and status.state in ACTIVE:
             code = Code.UNSETTLED
-            problem = "an update or rollback is in progress"
-            advice = f"wait until it has finished: see 'docker service ps {name}'"
+            problem, advice = explain_update(service, self._tasks[service.id])
         elif count := self._tasks_to_stop(service):
             code = Code.UNSETTLED
             problem = f"Overswarm's scheduler would stop {count} of its tasks"
@@ -477,12 +496,16 @@ class _Conversion:
                 name,
                 f"ended tasks beyond the history limit are deleted, with their logs ({count})",
                 f"if you need those logs, save them first: docker service logs {name}",
+                late_advice="nothing",
             )
 
     def _tasks_to_stop(self, service: Service) -> int:
         stopped = plan_service(self._view, service, self._now).stopped
         tasks = [self._view.tasks.require(task_id) for task_id in stopped]
-        return sum(holds_addresses(task) and not _is_stopping(task) for task in tasks)
+        # A task that waits for its restart delay has no process, and passes that delay on.
+        return sum(
+            holds_addresses(task) and task.desired_state is TaskState.RUNNING for task in tasks
+        )
 
     def _check_rest(self) -> None:
         for kind, (what, advice) in _WITHOUT_TABLE.items():

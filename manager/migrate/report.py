@@ -4,36 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Any, Final
 
 from manager.cluster.node_move import stranded_data
 from manager.migrate.docker_state import DockerState
 from manager.store import View
 from swarm.api.docker.swarmkit import objects_pb2, types_pb2
+from swarm.contract import PREDEFINED_LABEL
 from swarm.model import Node, NodeRole, NodeState
-
-
-class Code(StrEnum):
-    """The category of a finding in a migration report."""
-
-    UNSUPPORTED = "unsupported"
-    """Overswarm's managers would reject the object."""
-    UNSETTLED = "unsettled"
-    """Docker is still changing the object."""
-    LOCAL_TASKS = "local-tasks"
-    """Tasks are running on this host. This is an error only if Overswarm cannot adopt them."""
-    DIFFERENT = "different"
-    """The migration changes or omits the object. This is only a warning."""
-    BRIDGED = "bridged"
-    """The network stays bridged. This is only a warning."""
-    ROUTED = "routed"
-    """The network becomes routed, although it has a container with NET_ADMIN. Only a warning."""
-    UNINSPECTED = "uninspected"
-    """The network becomes routed, and some of its containers are unknown. Only a warning."""
-    BAD_CHOICE = "bad-choice"
-    """The user has chosen a network that does not exist, or cannot be bridged."""
-
+from swarm.reports.migration import Code
 
 _WARNINGS: Final = frozenset(
     {Code.LOCAL_TASKS, Code.DIFFERENT, Code.BRIDGED, Code.ROUTED, Code.UNINSPECTED}
@@ -42,7 +21,10 @@ _WARNINGS: Final = frozenset(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """A problem with one object, and what the user can do about it."""
+    """A problem with one object, and what the user can do about it.
+
+    ``late_advice`` replaces advice that cannot be followed once the takeover has begun.
+    """
 
     code: Code
     kind: str
@@ -50,6 +32,7 @@ class Finding:
     name: str
     problem: str
     advice: str
+    late_advice: str = ""
 
 
 def describe(
@@ -64,6 +47,9 @@ def describe(
     # Read the tasks from Docker's state, because the view lacks those of rejected services.
     tasks = [objects_pb2.Task.FromString(data) for data in state.objects["task"].values()]
     running = [task for task in tasks if task.status.state == types_pb2.TASK_STATE_RUNNING]
+    networks = [
+        objects_pb2.Network.FromString(data).spec for data in state.objects["network"].values()
+    ]
     return {
         "ClusterID": cluster.id,
         "NodeID": state.node_id,
@@ -71,7 +57,7 @@ def describe(
         "Autolock": cluster.spec.encryption_config.auto_lock_managers,
         "Counts": {
             "Nodes": len(state.objects["node"]),
-            "Networks": len(state.objects["network"]),
+            "Networks": sum(PREDEFINED_LABEL not in spec.annotations.labels for spec in networks),
             "Services": len(state.objects["service"]),
             "RunningTasks": sum(bool(task.service_id) for task in running),
             "Secrets": len(state.objects["secret"]),
@@ -89,6 +75,7 @@ def describe(
                 "Name": finding.name,
                 "Problem": finding.problem,
                 "Advice": finding.advice,
+                "LateAdvice": finding.late_advice or finding.advice,
             }
             for finding in findings
         ],

@@ -4,14 +4,16 @@ Start reading at ``forward``, which runs the steps in order. An interrupted comm
 because ``journal`` records its progress. ``docs/start/migrate.md`` describes the procedure.
 
 - ``check``, ``status`` and ``plan`` examine the host without changing it. ``rehearsal`` runs
-  :mod:`agent.rehearsal`, which tries the host's networks and tasks.
+  :mod:`agent.rehearsal`, which tries the host's networks and tasks. ``engine_settings`` examines
+  dockerd's settings and listeners, and ``findings`` builds the results.
 - ``takeover`` has the steps for a Docker manager, ``worker`` those for any other node, and ``host``
   the steps that they share. ``converter`` runs :mod:`manager.migrate` to convert Docker's state.
 - ``bridging`` finds the containers for which a network should stay bridged, and ``additions``
   carries their routes over.
 - ``adoption``, ``dockerd`` and ``leftovers`` end swarm mode without stopping the tasks.
-- ``attached`` reconnects standalone containers, ``plain_docker`` redirects Docker's socket, and
-  ``pauses`` keeps the tasks on other nodes in place.
+- ``attached`` reconnects standalone containers, with ``network_ids`` for those that give an ID.
+- ``plain_docker`` redirects Docker's socket, and ``socket_holders`` restarts its users.
+- ``pauses`` keeps the tasks on other nodes in place.
 - ``inventory``, ``probes`` and ``verify`` check that everything still works afterwards.
 - ``undo`` reverts a migration. ``changes`` lists the losses, and ``network_keys`` reverts the keys.
 - ``docker`` calls the engine, and ``drain`` calls the managers.

@@ -8,12 +8,13 @@ from __future__ import annotations
 import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Final
 
 from swarm.contract import REPLACE_SUFFIX
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError
-from swarmctl.migrate import leftovers
+from swarmctl.migrate import leftovers, network_ids
 from swarmctl.migrate.dockerd import Config, Dockerd
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.journal import Plan, Record
@@ -28,7 +29,7 @@ The endpoint of a starting or stopping container is also briefly unowned.
 """
 
 
-def kill_engine(host: Host, record: Record, config: Config) -> None:
+def kill_engine(host: Host, record: Record, plan: Plan, config: Config) -> None:
     """Kill Docker and restart it outside swarm mode, unless that has already happened.
 
     Docker's swarm files do not change after this.
@@ -36,7 +37,7 @@ def kill_engine(host: Host, record: Record, config: Config) -> None:
     # The order matters: Docker refuses to start with both live-restore and a swarm.
     if host.move_files_aside(record):
         config.set_live_restore(value=True)
-        _restart_engine(host)
+        _restart_engine(host, plan)
 
 
 def release_containers(host: Host, plan: Plan) -> None:
@@ -90,7 +91,7 @@ def free_leaked_ports(host: Host, plan: Plan, config: Config) -> None:
     for name in leaked:  # otherwise the new engine would bind their ports again
         host.docker.disconnect(name, "docker_gwbridge")
     config.set_live_restore(value=True)
-    _restart_engine(host)
+    _restart_engine(host, plan)
     _await_engine(host)
 
 
@@ -103,8 +104,10 @@ def _unowned_gateways(host: Host) -> set[str]:
     return set()
 
 
-def _restart_engine(host: Host) -> None:
-    Dockerd(host.docker).restart(lambda pending: host.wait(pending, pause=POLL_SECONDS))
+def _restart_engine(host: Host, plan: Plan) -> None:
+    write_modes = partial(network_ids.write_modes, host.journal.root, plan.network_modes)
+    write_modes()  # in case this command is interrupted; a running dockerd may overwrite them
+    Dockerd(host.docker).restart(partial(host.wait, pause=POLL_SECONDS), write_modes)
 
 
 def _await_engine(host: Host) -> None:
@@ -112,26 +115,13 @@ def _await_engine(host: Host) -> None:
 
 
 def restore_config(host: Host, config: Config) -> None:
-    """Turn live-restore off in the running engine, and put its configuration file back."""
+    """Put Docker's configuration file back, and turn live-restore off now if a reload is safe."""
 
     def is_on() -> str:
         return "Docker to reload" if host.docker.call("GET", "/info")["LiveRestoreEnabled"] else ""
 
     config.set_live_restore(value=False)  # a reload ignores settings that have been removed
-    if is_on():
-        Dockerd(host.docker).reload()
+    if is_on() and not (dockerd := Dockerd(host.docker)).lost_on_reload():
+        dockerd.reload()
         host.wait(is_on)
     config.put_back()
-
-
-def restart_socket_holders(host: Host, plan: Plan) -> None:
-    """Restart the standalone containers that still have the old engine's socket mounted."""
-    for container in plan.before.containers:
-        if container.has_socket and not container.task_id:
-            try:
-                state = host.docker.call("GET", f"/containers/{container.id}/json")["State"]
-                if state["Running"] and state["StartedAt"] == container.started_at:
-                    host.progress.detail(f"restarting {container.name}")
-                    host.docker.call("POST", f"/containers/{container.id}/restart")
-            except EngineError as error:
-                host.progress.warn(f"cannot restart {container.name}: {error}")

@@ -16,6 +16,7 @@ from swarm.util.files import read_json
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.journal import Record
+from swarmctl.migrate.network_ids import is_of_swarm, name_of
 
 CONNECT_TIMEOUT: Final = 60.0
 """Timeout for reconnecting a container, in seconds.
@@ -26,7 +27,6 @@ The network must first appear in the engine, and the managers may have to releas
 POLL_SECONDS: Final = 0.1
 NOT_FOUND: Final = 404
 _SETTINGS: Final = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")
-_OVERLAY_DRIVERS: Final = frozenset({"overlay", "overswarm"})
 
 
 def dropped_on_leave(docker: Docker) -> set[str]:
@@ -37,8 +37,7 @@ def dropped_on_leave(docker: Docker) -> set[str]:
     """
     names = set()
     for network in docker.call("GET", "/networks"):
-        is_local_attachable = network["Attachable"] and network["Scope"] == "local"
-        if is_local_attachable and network["Driver"] not in _OVERLAY_DRIVERS:
+        if network["Attachable"] and not is_of_swarm(network):
             names.add(network["Name"])
     return names
 
@@ -46,15 +45,19 @@ def dropped_on_leave(docker: Docker) -> set[str]:
 def remember(host: Host, record: Record) -> None:
     """Record the network connections of standalone containers, so that they can be restored."""
     networks = host.docker.call("GET", "/networks")
-    others = {network["Name"] for network in networks if network["Driver"] not in _OVERLAY_DRIVERS}
+    others = {network["Name"] for network in networks if not is_of_swarm(network)}
     overlays = {network["Name"] for network in networks if network["Driver"] == "overlay"}
+    node_local = {network["Name"] for network in networks if network["Scope"] == "swarm"} - overlays
     dropped = dropped_on_leave(host.docker)
     connections = {(saved["Container"], saved["Network"]): saved for saved in record.attached}
     for container in host.docker.containers(stopped=True):
         if TASK_LABEL in (container["Config"]["Labels"] or {}):
             continue
         name = container["Name"].lstrip("/")
-        for network, endpoint in (container["NetworkSettings"]["Networks"] or {}).items():
+        endpoints = container["NetworkSettings"]["Networks"] or {}
+        names = {key: name_of(key, container, networks) for key in endpoints}
+        for reference, network in names.items():
+            endpoint = endpoints.get(network, endpoints[reference])
             is_dropped = network in dropped and container["State"]["Running"]
             if (network in others and not is_dropped) or network == "default":
                 continue
@@ -63,12 +66,15 @@ def remember(host: Host, record: Record) -> None:
                 settings["IPAMConfig"] = None
             if network in overlays and endpoint["IPAddress"]:
                 _keep_mac(settings, endpoint)
-            addresses = (endpoint.get("IPAddress"), endpoint.get("GlobalIPv6Address"))
+            addresses = [endpoint.get("IPAddress"), endpoint.get("GlobalIPv6Address")]
+            if network in node_local:
+                addresses = []  # the engine assigns them
             connections[name, network] = {
                 "Network": network,
                 "Container": name,
                 "EndpointConfig": settings,
                 "NetworkID": endpoint["NetworkID"],
+                "IDs": [key for key in names if names[key] == network != key],
                 "IsLocal": is_dropped,
                 "Addresses": [address for address in addresses if address],
             }
@@ -151,7 +157,10 @@ def _connect(host: Host, connection: dict[str, Any], *, is_ours: bool) -> str:
         if error.code != NOT_FOUND:
             raise
         return ""
-    if endpoint := (container["NetworkSettings"]["Networks"] or {}).get(network):
+    endpoints = container["NetworkSettings"]["Networks"] or {}
+    for network_id in endpoints.keys() & connection.get("IDs", ()):
+        docker.disconnect(name, network_id)
+    if endpoint := endpoints.get(network):
         has_aliases = set(settings["Aliases"] or ()) <= set(endpoint.get("Aliases") or ())
         is_current = endpoint["NetworkID"] != connection.get("NetworkID")
         if is_local or (endpoint["EndpointID"] and has_aliases and is_current):

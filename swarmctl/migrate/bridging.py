@@ -16,9 +16,11 @@ from swarm.api.docker.swarmkit import objects_pb2
 from swarm.contract import LAYER2_OPTION, TASK_LABEL
 from swarm.docker.network_choice import NetworkChoice, has_net_admin
 from swarm.errors import InvalidArgumentError, PreconditionError
+from swarm.reports.migration import Code
 from swarm.settings.network_options import is_bridged
 from swarm.settings.router_settings import router_settings
 from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.findings import Subject
 from swarmctl.migrate.journal import Journal, Plan
 
 
@@ -110,7 +112,7 @@ def unmet_needs(
         settings = router_settings(options, network.spec.annotations.labels)
         cause = f"these containers on this host have NET_ADMIN: {', '.join(admins)}"
         if is_taken_over or settings or LAYER2_OPTION in options:
-            code = "routed"
+            code = Code.ROUTED
             problem = f"it is routed on Overswarm, but {cause}"
             without = f", and without its {' and '.join(settings)}" if settings else ""
             advice = (
@@ -118,15 +120,7 @@ def unmet_needs(
                 f" network again with --opt {LAYER2_OPTION}=true{without}"
             )
         else:
-            code = "needs-bridge"
+            code = Code.NEEDS_BRIDGE
             problem = f"{cause}, which the manager that takes the swarm over cannot see"
             advice = f"there, run 'swarm migrate --bridged {shlex.quote(name)}'"
-        yield {
-            "Severity": "warning",
-            "Code": code,
-            "Kind": "network",
-            "ID": network.id,
-            "Name": name,
-            "Problem": problem,
-            "Advice": advice,
-        }
+        yield Subject("network", network.id, name).warning(code, problem, advice)

@@ -1,25 +1,4 @@
-"""The read-only checks of ``swarm migrate check``, which find obstacles to a takeover.
-
-Scripts rely on the ``Code`` of each finding. These are normally errors:
-
-- ``unsupported``: the managers or the agent would refuse something, such as an external CA.
-- ``unsettled``: an update or a CA rotation is in progress, or a task would be stopped.
-- ``manager-unreachable``: a manager is down or locked.
-- ``local-tasks``, ``local-data``: the host needs ``--drain``, or the drain needs ``--force``.
-- ``not-leader``: an election would stop global tasks.
-- ``kernel``: this host's kernel lacks or forbids something that the swarm needs.
-- ``mount-point``: Docker's swarm directory cannot be moved aside.
-- ``bad-choice``: ``--bridged`` or ``--routed`` names an unknown or unsuitable network.
-
-These are warnings:
-
-- ``firewall``: a firewall rule will act differently.
-- ``overlap``: a subnet overlaps this host's routes.
-- ``bridged``, ``routed``: a network stays bridged, or becomes routed despite ``NET_ADMIN``.
-- ``uninspected``: a network has standalone containers on other hosts.
-- ``needs-bridge``: a container here has ``NET_ADMIN``, and the manager cannot see it.
-- ``different``: anything else, such as a node that is down or an option without effect.
-"""
+"""The read-only checks of ``swarm migrate check``, which find obstacles to a takeover."""
 
 from __future__ import annotations
 
@@ -31,21 +10,19 @@ from typing import Any, Final
 from swarm.api.overswarm.v1.migration_pb2 import NodeWorkload
 from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import PermissionDeniedError, PreconditionError
+from swarm.reports.migration import Code
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.firewall import check_firewall
-from swarmctl.migrate import bridging
+from swarmctl.migrate import bridging, engine_settings, network_ids, probes
 from swarmctl.migrate.converter import Output, Report, convert
 from swarmctl.migrate.docker import Docker, hostname, manager_addresses
 from swarmctl.migrate.dockerd import is_mount_point
+from swarmctl.migrate.findings import Finding, Subject
 from swarmctl.migrate.journal import SWARM_DIR, Plan
 from swarmctl.migrate.pauses import role_bound_services
 from swarmctl.migrate.plan import announce
 from swarmctl.migrate.rehearsal import Rehearsal, engine_workload
 
-LOCAL_TASKS: Final = "local-tasks"
-UNSUPPORTED: Final = "unsupported"
-WARNING: Final = "{Kind} {Name}: {Problem}. What to do: {Advice}"
-"""The format in which a migration prints a finding that does not stop it."""
 MOUNT_ADVICE: Final = "stop Docker, and replace the mount by a directory or a symbolic link"
 DRAIN_OPTION: Final = "--drain (in the playbook, overswarm_drain: true)"
 
@@ -96,20 +73,24 @@ def check_swarm(
     directory = docker.root() / SWARM_DIR
     report, workload = _convert(directory, ask_key, plan.networks, "workload")
     plan.bridged = tuple(report["Bridged"])
-    findings = [finding for finding in report["Findings"] if finding["Code"] != LOCAL_TASKS]
+    plan.mesh_subnets = _mesh_subnets(docker)
+    findings = [finding for finding in report["Findings"] if finding["Code"] != Code.LOCAL_TASKS]
     findings += _unreachable_managers(nodes)
     findings += _election_stops_tasks(docker, own, nodes)
-    findings += _host_findings(own, plan, directory)
+    findings += _host_obstacles(docker, plan)
     findings += _rehearse(rehearsal, NodeWorkload.FromString(workload), plan.bridged)
-    findings += firewall_findings(docker)
+    findings += _host_changes(docker, plan)
     stranded = report["StrandedByDrain"] if plan.drains else ()
     for problem in stranded:
         advice = (
             f"leave out {DRAIN_OPTION}, or constrain the service to this node;"
             " 'swarm migrate --drain --force' accepts it"
         )
-        severity = "warning" if force else "error"
-        findings.append(_finding("local-data", own, problem, advice) | {"Severity": severity})
+        finding = Subject.of_node(own).error(Code.LOCAL_DATA, problem, advice)
+        if force:
+            late_advice = "if it has moved, constrain the service to this node"
+            finding |= {"Severity": "warning", "LateAdvice": late_advice}
+        findings.append(finding)
     return _concluded(report | {"Findings": findings, "Plan": list(announce(plan))})
 
 
@@ -118,13 +99,13 @@ def check_host(rehearsal: Rehearsal, plan: Plan) -> Report:
     docker = rehearsal.docker
     swarm = docker.swarm()
     directory = docker.root() / SWARM_DIR
-    findings = list(_host_findings(_own_node(docker), plan, directory))
+    findings = list(_host_obstacles(docker, plan))
     if swarm["ControlAvailable"]:
         report, data = _convert(directory, docker.unlock_key, plan.networks, "workload")
         findings += _rehearse(rehearsal, NodeWorkload.FromString(data), report["Bridged"])
         networks = engine_workload(docker).networks.networks
         findings += bridging.unmet_needs(networks, plan.networks, is_taken_over=False)
-        findings += firewall_findings(docker)
+        findings += _host_changes(docker, plan)
     else:
         findings += check_worker(rehearsal, plan)["Findings"]
     return _concluded({"Findings": findings, "Plan": list(announce(plan))})
@@ -142,43 +123,49 @@ def check_worker(rehearsal: Rehearsal, plan: Plan) -> Report:
     findings += bridging.unmet_needs(
         workload.networks.networks, plan.networks, is_taken_over=described is not None
     )
-    findings += firewall_findings(rehearsal.docker)
+    findings += _host_changes(rehearsal.docker, plan)
     return _concluded({"Findings": findings})
 
 
 def _rehearse(
     rehearsal: Rehearsal, workload: NodeWorkload, bridged: Collection[str]
-) -> Iterator[dict[str, str]]:
+) -> Iterator[Finding]:
     """Yield the agent's findings. A network that it refuses as bridged may still work as routed."""
     for finding in rehearsal.run(workload):
         name = finding["Name"]
-        if finding["Kind"] == "network" and name in bridged and finding["Code"] == "kernel":
+        if finding["Kind"] == "network" and name in bridged and finding["Code"] == Code.KERNEL:
             finding["Advice"] += f", or let it become routed with --routed {shlex.quote(name)}"
         yield finding
 
 
-def _own_node(docker: Docker) -> dict[str, Any]:
-    info = docker.call("GET", "/info")
-    return {"ID": info["Swarm"]["NodeID"], "Description": {"Hostname": info["Name"]}}
+def _mesh_subnets(docker: Docker) -> tuple[str, ...]:
+    """Return the subnets of the ingress network, if any service publishes a port through it."""
+    if not probes.read_mesh(docker).ports:
+        return ()
+    ingress = [network for network in docker.call("GET", "/networks") if network.get("Ingress")]
+    return tuple(config["Subnet"] for network in ingress for config in network["IPAM"]["Config"])
 
 
-def _host_findings(own: dict[str, Any], plan: Plan, directory: Path) -> Iterator[dict[str, str]]:
+def _host_obstacles(docker: Docker, plan: Plan) -> Iterator[Finding]:
+    node = Subject.of_engine(docker.call("GET", "/info"))
     if plan.obstacles:
         problem = f"this host's tasks cannot keep running, because {'; '.join(plan.obstacles)}"
-        yield _finding(
-            LOCAL_TASKS, own, problem, f"change that, or restart them with {DRAIN_OPTION}"
+        yield node.error(
+            Code.LOCAL_TASKS, problem, f"change that, or restart them with {DRAIN_OPTION}"
         )
-    if problem := immovable(directory):
-        yield _finding("mount-point", own, problem, MOUNT_ADVICE)
+    if problem := immovable(docker.root() / SWARM_DIR):
+        yield node.error(Code.MOUNT_POINT, problem, MOUNT_ADVICE)
 
 
-def firewall_findings(docker: Docker) -> Iterator[dict[str, str]]:
-    """Yield warnings about local firewall rules that will act differently after the migration."""
+def _host_changes(docker: Docker, plan: Plan) -> Iterator[Finding]:
+    """Yield what will act differently in this host's firewall, engine and containers."""
     for check in check_firewall():
         if check.status is not Status.OK:
+            node = Subject.of_engine(docker.call("GET", "/info"))
             advice = check.fix or "look for rules that name docker_gwbridge or its subnet"
-            finding = _finding("firewall", _own_node(docker), check.text, advice)
-            yield finding | {"Severity": "warning"}
+            yield node.warning(Code.FIREWALL, check.text, advice)
+    yield from engine_settings.findings(docker, plan)
+    yield from network_ids.findings(docker, restarts_engine=plan.adopts)
 
 
 def immovable(directory: Path) -> str:
@@ -202,13 +189,12 @@ def require_active(swarm: dict[str, Any]) -> None:
     raise PreconditionError(f"Docker on this host {reason}")
 
 
-def _unreachable_managers(nodes: list[dict[str, Any]]) -> Iterator[dict[str, str]]:
+def _unreachable_managers(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
     for node in nodes:
         reachable = node.get("ManagerStatus", {}).get("Reachability") == "reachable"
         if node["Spec"]["Role"] == "manager" and not reachable:
-            yield _finding(
-                "manager-unreachable",
-                node,
+            yield Subject.of_node(node).error(
+                Code.MANAGER_UNREACHABLE,
                 "this manager is unreachable, and would not learn that it has been replaced",
                 "start and unlock it; or, if it is gone for good:"
                 f" docker node demote {node['ID']} && docker node rm {node['ID']}",
@@ -217,7 +203,7 @@ def _unreachable_managers(nodes: list[dict[str, Any]]) -> Iterator[dict[str, str
 
 def _election_stops_tasks(
     docker: Docker, own: dict[str, Any], nodes: list[dict[str, Any]]
-) -> Iterator[dict[str, str]]:
+) -> Iterator[Finding]:
     """Yield an error if demoting Docker's leader would stop tasks of global services.
 
     A new leader enforces their ``node.role`` constraints even on paused nodes.
@@ -228,19 +214,9 @@ def _election_stops_tasks(
     if leader is not own and global_names:
         names = ", ".join(sorted(global_names))
         problem = f"demoting the leader would stop tasks of {names}, because of node.role"
-        yield _finding("not-leader", own, problem, f"take the swarm over on {hostname(leader)}")
-
-
-def _finding(code: str, node: dict[str, Any], problem: str, advice: str) -> dict[str, str]:
-    return {
-        "Severity": "error",
-        "Code": code,
-        "Kind": "node",
-        "ID": node["ID"],
-        "Name": hostname(node),
-        "Problem": problem,
-        "Advice": advice,
-    }
+        yield Subject.of_node(own).error(
+            Code.NOT_LEADER, problem, f"take the swarm over on {hostname(leader)}"
+        )
 
 
 def _concluded(report: Report) -> Report:

@@ -64,7 +64,7 @@ class Docker:
         own = {_canonical(str(self.path))}
         if own <= {DEFAULT_SOCKET, MOVED_SOCKET}:
             own = {DEFAULT_SOCKET, MOVED_SOCKET, f"{RUN_DIR}/{DOCKER_SOCKET}"}
-        return _canonical(path) in own
+        return _canonical(path) in own or os.path.realpath(path) in own
 
     def containers(self, *, stopped: bool = False) -> list[dict[str, Any]]:
         """Return the details of all running containers, and optionally of the stopped ones too."""

@@ -12,25 +12,34 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from ipaddress import ip_network
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from swarm.docker.process import (
     DEFAULT_CONFIG,
     answering_process,
     flag_values,
+    launched_at,
     parse_settings,
     read_strings,
+    setting,
 )
+from swarm.docker.reloads import lost_on_reload, release_of
 from swarm.errors import HostError
 from swarm.util.files import replace_file
 from swarmctl.migrate.docker import CALL_TIMEOUT, Docker
 
 LIVE_RESTORE: Final = "live-restore"
+VALIDATES: Final = (23,)
+"""First Docker version with ``dockerd --validate``."""
+SEVERAL_GATEWAYS: Final = (28,)
+"""First Docker version in which host-gateway has an IPv6 address too."""
 
 _NAMESPACES: Final = {"mnt": "mount", "pid": "pid", "net": "net", "uts": "uts", "ipc": "ipc"}
 _SUPERVISORS: Final = frozenset({"runsv", "s6-supervise", "supervisord", "supervise-daemo"})
@@ -38,13 +47,22 @@ _SUPERVISORS: Final = frozenset({"runsv", "s6-supervise", "supervisord", "superv
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Docker's configuration file. ``original`` is its initial content, or None if absent."""
+    """Docker's configuration file. ``original`` is its initial content, or None if absent.
+
+    ``pinned`` is a JSON object with further settings that are needed together with live-restore.
+    """
 
     path: str
     original: str | None
+    pinned: str = "{}"
 
     def set_live_restore(self, *, value: bool) -> None:
         settings = {**parse_settings(_read(self.path)), LIVE_RESTORE: value}
+        for key, pinned in parse_settings(self.pinned).items():
+            if value:
+                settings.setdefault(key, pinned)
+            elif settings.get(key) == pinned:
+                del settings[key]
         self._write(json.dumps(settings, indent=2) + "\n")
 
     def put_back(self) -> None:
@@ -68,6 +86,7 @@ class Dockerd:
     """The running ``dockerd`` process behind an engine's socket. Methods raise HostError.
 
     Attributes:
+        proc: its ``/proc`` directory.
         root: its root directory, as this process sees it.
         unit: the systemd unit whose main process it is; empty if there is none.
     """
@@ -75,17 +94,41 @@ class Dockerd:
     def __init__(self, docker: Docker) -> None:
         with _errors(f"find the process behind {docker.path}"):
             self.pid = answering_process(docker.path, CALL_TIMEOUT)
-            self._proc = Path(f"/proc/{self.pid}")
-            self._argv = read_strings(self._proc / "cmdline")
-            self._program = (self._proc / "exe").readlink()
-            groups = (self._proc / "cgroup").read_text().split()
-        self.root = self._proc / "root"
+            self.proc = Path(f"/proc/{self.pid}")
+            self._argv = read_strings(self.proc / "cmdline")
+            self._program = (self.proc / "exe").readlink()
+            groups = (self.proc / "cgroup").read_text().split()
+        self._docker = docker
+        self.root = self.proc / "root"
         units = {group.rpartition("/")[2] for group in groups if group.endswith(".service")}
         self.unit = next((unit for unit in units if _show(unit, "MainPID") == str(self.pid)), "")
 
     def config(self) -> Config:
-        path = os.path.realpath(self._proc / "cwd" / (self._flag("config-file") or DEFAULT_CONFIG))
+        path = os.path.realpath(self.proc / "cwd" / (self._flag("config-file") or DEFAULT_CONFIG))
         return Config(path=path, original=_read(path))
+
+    def pinned_settings(self) -> dict[str, Any]:
+        """Return the settings that dockerd derives too late for the containers that it restores.
+
+        Without the address of host-gateway, it restores a container that uses this name without
+        its network settings, and can then connect it to no network.
+        """
+        configs = [container["HostConfig"] for container in self._docker.containers()]
+        entries = [entry for config in configs for entry in config["ExtraHosts"] or ()]
+        with _errors("read Docker's configuration"):
+            is_set = setting(self.proc, "host-gateway-ip") or setting(self.proc, "host-gateway-ips")
+        if is_set or not any(entry.endswith(":host-gateway") for entry in entries):
+            return {}
+        subnets = self._docker.call("GET", "/networks/bridge")["IPAM"]["Config"]
+        gateways = [
+            own.get("Gateway") or str(ip_network(own["Subnet"], strict=False)[1]) for own in subnets
+        ]
+        if self._release() >= SEVERAL_GATEWAYS:
+            return {"host-gateway-ips": gateways}
+        return {"host-gateway-ip": gateways[0]}
+
+    def _release(self) -> tuple[int, ...]:
+        return release_of(self._docker.call("GET", "/version")["Version"])
 
     def netns_dir(self) -> str:
         """Return the directory of dockerd's network namespaces, relative to :attr:`root`."""
@@ -118,6 +161,59 @@ class Dockerd:
         directory = next(ancestor for ancestor in Path(config.path).parents if ancestor.exists())
         if not os.access(directory, os.W_OK) or is_mount_point(Path(config.path)):
             yield f"{config.path} cannot be replaced"
+        if complaint := self._validate():
+            yield f"Docker would not start with its current configuration ({complaint})"
+
+    def _validate(self) -> str:
+        """Return dockerd's objection to a configuration that was edited since its start, if any."""
+        release = self._release()
+        is_dockerd = self._program.name == "dockerd"
+        if not is_dockerd or release < VALIDATES or self.edited_files() != [self.config().path]:
+            return ""  # After an edit of the unit, the next command line is unknown.
+        command = [str(self._program), *self._argv[1:], "--validate"]
+        with _errors("validate Docker's configuration"):
+            result = subprocess.run(
+                command,
+                cwd=self.proc / "cwd",
+                env=self._environment(),
+                capture_output=True,
+                text=True,
+                check=False,
+            )
+        return result.stderr.strip().rpartition("\n")[2] if result.returncode else ""
+
+    def edited_files(self) -> list[str]:
+        """Return the configuration and unit files that have changed since dockerd started."""
+        paths = [self.config().path]
+        if self.unit:
+            words = _show(self.unit, "FragmentPath,DropInPaths,EnvironmentFiles").split()
+            paths += [word for word in words if word.startswith("/")]
+        edited = []
+        for path in paths:
+            with contextlib.suppress(OSError):  # the file is optional
+                if Path(path).stat().st_mtime > launched_at(self.proc):
+                    edited.append(path)
+        return edited
+
+    def listeners(self) -> list[str]:
+        """Return the addresses of the engine's API: paths of sockets, and ``tcp://`` URLs."""
+        with _errors("read Docker's configuration"):
+            hosts = list(map(str, setting(self.proc, "hosts", "host")))
+        if self.unit and any(host.startswith("fd://") for host in hosts):
+            for unit in _show(self.unit, "TriggeredBy").split():
+                hosts += re.findall(r"(\S+) \(Stream\)", _show(unit, "Listen"))
+        addresses = []
+        for host in hosts:
+            if host.startswith(("/", "unix:///")):
+                addresses.append(host.removeprefix("unix://"))
+            elif host and not host.startswith(("fd://", "unix://")):
+                addresses.append(f"tcp://{host.removeprefix('tcp://')}")
+        return addresses
+
+    def lost_on_reload(self) -> tuple[str, ...]:
+        """Name the settings that :meth:`reload` would destroy."""
+        with _errors("read Docker's configuration"):
+            return tuple(lost_on_reload(self._docker.call("GET", "/info"), self.proc))
 
     def dependents(self) -> list[str]:
         """Return the active units that systemd may restart together with dockerd."""
@@ -131,16 +227,21 @@ class Dockerd:
         with _errors("reload Docker's configuration"):
             os.kill(self.pid, signal.SIGHUP)
 
-    def restart(self, wait: Callable[[Callable[[], str]], None]) -> None:
+    def restart(
+        self, wait: Callable[[Callable[[], str]], None], meanwhile: Callable[[], None]
+    ) -> None:
         """Kill dockerd and start it again, without waiting until it is ready.
 
-        ``wait`` is :meth:`Host.wait`.
+        ``wait`` is :meth:`Host.wait`. ``meanwhile`` is called while no dockerd runs.
         """
         with _errors("restart Docker"), contextlib.ExitStack() as stack:
             start = self._systemd_start if self.unit else self._own_start(stack)
             os.kill(self.pid, signal.SIGKILL)
-            wait(lambda: "Docker to end" if self._proc.exists() else "")
-            start()
+            wait(lambda: "Docker to end" if self.proc.exists() else "")
+            try:
+                meanwhile()
+            finally:
+                start()
 
     def _systemd_start(self) -> None:
         command = [
@@ -161,16 +262,15 @@ class Dockerd:
         """
         command = ["nsenter"]
         descriptors = []
-        directory = (self._proc / "cwd").readlink()
+        directory = (self.proc / "cwd").readlink()
         for kind, option in _NAMESPACES.items():
-            if not (self._proc / "ns" / kind).samefile(f"/proc/self/ns/{kind}"):
-                descriptor = os.open(self._proc / "ns" / kind, os.O_RDONLY)
+            if not (self.proc / "ns" / kind).samefile(f"/proc/self/ns/{kind}"):
+                descriptor = os.open(self.proc / "ns" / kind, os.O_RDONLY)
                 stack.callback(os.close, descriptor)
                 descriptors.append(descriptor)
                 command.append(f"--{option}=/proc/self/fd/{descriptor}")
-        pairs = (entry.partition("=") for entry in read_strings(self._proc / "environ"))
-        environment = {name: value for name, _, value in pairs}
-        log = self._proc / "fd/2"
+        environment = self._environment()
+        log = self.proc / "fd/2"
         output_path = log if log.is_file() else Path(os.devnull)
         output = stack.enter_context(output_path.open("ab"))
 
@@ -188,12 +288,16 @@ class Dockerd:
 
         return start
 
+    def _environment(self) -> dict[str, str]:
+        pairs = (entry.partition("=") for entry in read_strings(self.proc / "environ"))
+        return {name: value for name, _, value in pairs}
+
     def _flag(self, name: str) -> str:
         return next(flag_values(self._argv, name), "")
 
     def _parent(self) -> str:
         with contextlib.suppress(OSError):
-            _, _, after_name = (self._proc / "stat").read_text().rpartition(")")
+            _, _, after_name = (self.proc / "stat").read_text().rpartition(")")
             _state, pid, *_ = after_name.split()
             return Path(f"/proc/{pid}/comm").read_text().strip()
         return ""

@@ -12,9 +12,19 @@ from swarm.contract import AGENT_VERSION_LABEL
 from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import DeadlineError, PreconditionError, SwarmError
 from swarm.model import Node, NodeRole
-from swarmctl.migrate import additions, adoption, attached, bridging, plain_docker, takeover, worker
-from swarmctl.migrate.check import WARNING, CheckFailedError, check_worker, require_active
+from swarmctl.migrate import (
+    additions,
+    adoption,
+    attached,
+    bridging,
+    plain_docker,
+    socket_holders,
+    takeover,
+    worker,
+)
+from swarmctl.migrate.check import CheckFailedError, check_worker, require_active
 from swarmctl.migrate.docker import manager_addresses
+from swarmctl.migrate.findings import late_warning
 from swarmctl.migrate.host import Host, new_record
 from swarmctl.migrate.inventory import Promise
 from swarmctl.migrate.journal import Plan, Record
@@ -77,7 +87,7 @@ def migrate(
             ask_manager = partial(takeover.tasks, host, record)
             ask_as_worker = partial(worker.tasks, host.journal, record, plan.before)
             read_tasks = ask_manager if record.manager else ask_as_worker
-            verify(host, plan.before, promise, read_tasks)
+            verify(host, replace(plan.before, containers=plan.kept), promise, read_tasks)
         record.finished = True
         host.journal.save(record)
     if plan.awaits_promotion and not worker.awaits_promotion(host, record):
@@ -95,6 +105,7 @@ def next_steps(nodes: list[Node], record: Record) -> list[tuple[str, str, str]]:
             steps.append((name, "swarm migrate", "moves it to our agent, with its tasks"))
         if node.id in record.demoted and node.spec.desired_role is NodeRole.WORKER:
             steps.append((here, f"swarm node promote {name}", "makes it a manager again"))
+            steps.append((name, "swarm migrate", "restarts any containers with Docker's socket"))
     return steps
 
 
@@ -131,7 +142,7 @@ def _prepare(
         if not report["Ready"]:
             raise CheckFailedError(report)
         for finding in report["Findings"]:
-            host.progress.warn(WARNING.format_map(finding))
+            host.progress.warn(late_warning(finding))
     plan.before = with_answers(host.docker, plan, swarm["NodeAddr"], host.progress.warn)
     if earlier is not None and earlier.node_id == record.node_id:
         # Keep the original values: an interrupted attempt may have changed them in Docker.
@@ -172,7 +183,7 @@ def _switch_to_daemon(host: Host, record: Record, plan: Plan) -> None:
             f"Taking Docker out of swarm mode; its files move to {host.journal.aside}"
         )
         if plan.config is not None:
-            adoption.kill_engine(host, record, plan.config)
+            adoption.kill_engine(host, record, plan, plan.config)
         else:
             host.leave_swarm_mode(record)
         with ThreadPoolExecutor(1) as pool:
@@ -195,7 +206,7 @@ def _finish(host: Host, record: Record, plan: Plan) -> None:
     """Run the steps that remain after our daemon has joined, the most urgent first."""
     record.joined = True
     host.journal.save(record)
-    if not record.manager and not plan.adopts:
+    if not record.manager:  # Even with adopted tasks: an earlier attempt may have begun a drain.
         worker.make_available(host, record)
     attached.reconnect(host, record)
     host.set_notice("")
@@ -204,8 +215,8 @@ def _finish(host: Host, record: Record, plan: Plan) -> None:
     if plan.config is not None:
         adoption.free_leaked_ports(host, plan, plan.config)
         adoption.restore_config(host, plan.config)
-        if not plan.awaits_promotion:
-            adoption.restart_socket_holders(host, plan)
+    if not plan.awaits_promotion:
+        socket_holders.restart(host, plan.before)
     if record.manager:
         takeover.finish(host, record)
 
@@ -222,9 +233,9 @@ def _renew_socket_holders(host: Host, plan: Plan, *, accept: bool) -> None:
 
     The agent replaces such tasks on its own.
     """
-    adoption.restart_socket_holders(host, plan)
+    socket_holders.restart(host, plan.before)
     if not accept:
-        holders = tuple(container for container in plan.before.containers if container.has_socket)
+        holders = tuple(container for container in plan.kept if container.has_socket)
         before = replace(plan.before, containers=holders, running={})
         verify(host, before, Promise.ADOPT, lambda: ({}, {}))
     plan.awaits_promotion = False

@@ -10,9 +10,12 @@ from typing import Any, Final, Protocol
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
+from swarm.contract import CERTIFICATES
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, HostError, PreconditionError, SwarmError
-from swarm.util.files import read_json
+from swarm.identity.certs import certificates_untrusted, identity_of
+from swarm.identity.keystore import CERT_FILE
+from swarm.util.files import read_json, read_texts
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.journal import Journal, Record
 
@@ -100,9 +103,10 @@ class Host:
         self.wait(pending)
 
     def is_member(self, record: Record) -> bool:
-        """Return whether our daemon has joined the swarm as the recorded node.
+        """Return whether our daemon has joined the migrated swarm.
 
-        Raises PreconditionError if it is in a swarm as a different node.
+        After a restore or a new join, it is no longer the recorded node. Raises PreconditionError
+        if it is in another swarm.
         """
 
         def changing() -> str:
@@ -112,12 +116,19 @@ class Host:
             return "the daemon to finish an earlier request" if busy else ""
 
         self.wait(changing)
-        node_id = self.daemon.info().node_id
-        if node_id not in {"", record.node_id}:
-            raise PreconditionError(
-                "Overswarm on this host is already part of a swarm: run 'swarm leave' first"
-            )
-        return bool(node_id)
+        info = self.daemon.info()
+        if info.node_id in {"", record.node_id}:
+            return bool(info.node_id)
+        if record.joined and info.cluster_id == self._migrated_cluster():
+            return True
+        erases = ", which erases that swarm if this is its only manager" if info.manager else ""
+        raise PreconditionError(
+            f"Overswarm on this host is already part of a swarm: run 'swarm leave' first{erases}"
+        )
+
+    def _migrated_cluster(self) -> str:
+        (certificate,) = read_texts(self.journal.aside / CERTIFICATES, (CERT_FILE,))
+        return identity_of(certificates_untrusted(certificate.encode())[0]).cluster_id
 
     def leave_swarm_mode(self, record: Record) -> None:
         """Move Docker's files aside, and take the engine out of swarm mode.

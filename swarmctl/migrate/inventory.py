@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
@@ -27,6 +28,7 @@ class Container:
         volumes: names of volumes, and sources of other mounts.
         has_socket: it has mounted the engine's socket.
         netns: the path of its network namespace, below the engine's root.
+        netns_owner: the name or ID of the container whose network namespace it shares.
     """
 
     id: str
@@ -43,6 +45,7 @@ class Container:
     named_volumes: tuple[str, ...] = ()
     has_socket: bool = False
     netns: str = ""
+    netns_owner: str = ""
 
     @property
     def key(self) -> str:
@@ -94,6 +97,14 @@ class Inventory:
     def tasks(self) -> list[Container]:
         return [container for container in self.containers if container.task_id]
 
+    @property
+    def to_restart(self) -> list[Container]:
+        """The standalone containers with the engine's socket, then those in their namespaces."""
+        holders = [own for own in self.containers if own.has_socket and not own.task_id]
+        owners = {holder.id for holder in holders} | {holder.name for holder in holders}
+        sidecars = [container for container in self.containers if container.netns_owner in owners]
+        return [holder for holder in holders if holder not in sidecars] + sidecars
+
 
 class Promise(Enum):
     """The expected effect of a migration or an undo on this host's containers."""
@@ -116,11 +127,16 @@ class Difference(NamedTuple):
     is_final: bool = False
 
 
-def read_containers(docker: Docker) -> tuple[Container, ...]:
-    """Describe the running containers."""
+def read_containers(docker: Docker, other_sockets: Iterable[str] = ()) -> tuple[Container, ...]:
+    """Describe the running containers. The engine also listens on ``other_sockets``."""
+    others = set(map(os.path.realpath, other_sockets))
+
+    def is_socket(path: str) -> bool:
+        return docker.is_own_socket(path) or os.path.realpath(path) in others
+
     networks = docker.call("GET", "/networks")
     ingress = {network["Name"] for network in networks if network.get("Ingress")}
-    return tuple(_container(details, docker, ingress) for details in docker.containers())
+    return tuple(_container(details, is_socket, ingress) for details in docker.containers())
 
 
 def docker_tasks(docker: Docker, node_id: str) -> tuple[dict[str, int], dict[str, str]]:
@@ -166,9 +182,10 @@ def differences(before: Inventory, now: Inventory, promise: Promise) -> list[Dif
     """
     changes: list[Difference] = []
     current = {container.key: container for container in now.containers}
+    to_restart = before.to_restart
     for old in before.containers:
         if not old.task_id or promise in {Promise.ADOPT, Promise.AWAIT_PROMOTION}:
-            changes += _compare(old, current.get(old.key), promise)
+            changes += _compare(old, current.get(old.key), promise, must_restart=old in to_restart)
     if promise is Promise.RESTART:
         changes += _stranded(before, now)
     for name, expected in sorted(before.running.items()):
@@ -203,13 +220,18 @@ def differences(before: Inventory, now: Inventory, promise: Promise) -> list[Dif
     return changes
 
 
-def _compare(old: Container, new: Container | None, promise: Promise) -> Iterator[Difference]:
+def _compare(
+    old: Container, new: Container | None, promise: Promise, *, must_restart: bool
+) -> Iterator[Difference]:
     name = old.name
     start = f"docker service ps {old.service}" if old.task_id else f"docker start {name}"
     if new is None:
         yield Difference(f"{name} does not run", start)
         return
-    restarts = promise is Promise.RESTART or old.has_socket
+    restarts = promise is Promise.RESTART or old.has_socket or must_restart
+    is_due = must_restart and promise in {Promise.ADOPT, Promise.DRAIN}
+    if is_due and new.started_at == old.started_at:
+        yield Difference(f"{name} has not been restarted", f"docker restart {name}")
     if not restarts and (new.id, new.started_at) != (old.id, old.started_at):
         yield Difference(f"{name} has restarted", f"see 'docker logs {name}'", is_final=True)
     is_replaced = old.task_id and old.has_socket and promise is Promise.ADOPT
@@ -257,12 +279,15 @@ def _counted(
     return dict(counts), {task_id: name for task_id, name, node in running if node != node_id}
 
 
-def _container(details: Mapping[str, Any], docker: Docker, ingress: set[str]) -> Container:
+def _container(
+    details: Mapping[str, Any], is_socket: Callable[[str], bool], ingress: set[str]
+) -> Container:
     labels = details["Config"]["Labels"] or {}
     settings = details["NetworkSettings"]
     mounts = [mount for mount in details["Mounts"] if mount["Type"] in {"volume", "bind"}]
-    sockets = [mount for mount in mounts if docker.is_own_socket(mount["Source"])]
+    sockets = [mount for mount in mounts if is_socket(mount["Source"])]
     host_config = details["HostConfig"]
+    mode, _, owner = host_config["NetworkMode"].partition(":")
     networks = {}
     for name, endpoint in (settings["Networks"] or {}).items():
         if endpoint["EndpointID"] and name not in ingress:
@@ -299,6 +324,7 @@ def _container(details: Mapping[str, Any], docker: Docker, ingress: set[str]) ->
         has_socket=bool(sockets),
         # Avoid /var/run: it is an absolute symlink, which would resolve outside dockerd's root.
         netns=settings["SandboxKey"].replace("/var/run/", "/run/", 1),
+        netns_owner=owner if mode == "container" else "",
     )
 
 

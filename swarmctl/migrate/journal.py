@@ -24,7 +24,7 @@ from swarm.errors import HostError, PreconditionError
 from swarm.util.files import load, read_json, sync_directory, write_json
 from swarmctl.migrate.additions import Additions
 from swarmctl.migrate.dockerd import Config
-from swarmctl.migrate.inventory import Inventory
+from swarmctl.migrate.inventory import Container, Inventory
 
 SWARM_DIR: Final = "swarm"
 ASIDE_DIR: Final = "swarm.before-overswarm"
@@ -91,6 +91,10 @@ class Plan:
         networks: the user's choices of bridged and routed networks, and this host's containers.
         bridged: the names of the networks to which the takeover adds the option for bridging.
         additions: the addresses and routes that containers have added to their overlay interfaces.
+        network_modes: the names that replace networks' IDs, by container ID; see ``network_ids``.
+        lost_on_reload: the settings for whose sake Docker is not reloaded.
+        delayed: the services that have a task on this host that waits to be started.
+        mesh_subnets: the ingress subnets, if this host takes over a swarm that uses the mesh.
     """
 
     before: Inventory = field(default_factory=Inventory)
@@ -104,10 +108,20 @@ class Plan:
     networks: NetworkChoice = field(default_factory=NetworkChoice)
     bridged: tuple[str, ...] = ()
     additions: tuple[Additions, ...] = ()
+    network_modes: dict[str, str] = field(default_factory=dict)
+    lost_on_reload: tuple[str, ...] = ()
+    delayed: tuple[str, ...] = ()
+    mesh_subnets: tuple[str, ...] = ()
 
     @property
     def adopts(self) -> bool:
         return self.config is not None
+
+    @property
+    def kept(self) -> tuple[Container, ...]:
+        """The containers that are still on this host after the migration."""
+        containers = self.before.containers
+        return tuple(container for container in containers if self.adopts or not container.task_id)
 
 
 class Journal:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
 
+from swarm.contract import DOCKER_SOCKET, RUN_DIR
 from swarm.errors import HostError, SwarmError
 from swarmctl.docker_snap import snap_problem
 from swarmctl.migrate.docker import DEFAULT_SOCKET, MOVED_SOCKET, Docker
@@ -39,6 +41,13 @@ def can_redirect(docker: Docker) -> bool:
     command = ["systemctl", "is-active", "--quiet", "swarm.service"]
     has_systemd = Path("/run/systemd/system").is_dir()
     return has_systemd and subprocess.run(command, check=False).returncode == 0
+
+
+def will_serve_swarm(path: str, *, redirects: bool = False) -> bool:
+    """Return whether a path leads to our socket, or will once the migration ``redirects`` it."""
+    target = os.path.realpath(path)
+    is_default = target == os.path.realpath(DEFAULT_SOCKET)
+    return target == f"{RUN_DIR}/{DOCKER_SOCKET}" or (redirects and is_default)
 
 
 def redirect(docker: Docker, *, on: bool) -> None:

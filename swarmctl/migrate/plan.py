@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import re
+import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
-from swarm.contract import LAYER2_OPTION
+from swarm.contract import LAYER2_OPTION, TASK_LABEL
+from swarm.docker.client import EngineError
 from swarm.docker.network_choice import NetworkChoice
+from swarm.docker.reloads import release_of
 from swarm.errors import HostError
 from swarmctl.docker_snap import snap_problem
 from swarmctl.migrate import (
@@ -17,10 +19,11 @@ from swarmctl.migrate import (
     attached,
     bridging,
     inventory,
+    network_ids,
     plain_docker,
     probes,
 )
-from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.docker import DEFAULT_SOCKET, Docker
 from swarmctl.migrate.dockerd import Dockerd
 from swarmctl.migrate.inventory import Container, Inventory, OverlayPath
 from swarmctl.migrate.journal import Plan
@@ -33,27 +36,45 @@ KEEPS_TEMPORARY: Final = (24, 0, 9)
 
 def make_plan(docker: Docker, *, drain: bool, networks: NetworkChoice) -> Plan:
     """Plan this host's migration. With ``drain``, its tasks are replaced instead of adopted."""
-    containers = inventory.read_containers(docker)
+    sockets = []
+    with contextlib.suppress(HostError):  # the check reports that
+        sockets = [address for address in Dockerd(docker).listeners() if address.startswith("/")]
+    containers = inventory.read_containers(docker, sockets)
     before = Inventory(containers=containers, plain_docker=plain_docker.sees(docker))
     plan = Plan(before=before, drains=drain, redirects_socket=plain_docker.can_redirect(docker))
     plan.networks = bridging.complete(networks, docker)
     dropped = attached.dropped_on_leave(docker)
     is_affected = any(dropped & container.networks.keys() for container in containers)
-    if (before.tasks or is_affected) and not drain:
+    modes = network_ids.modes_by_id(docker)
+    plan.network_modes = {container.id: name for container, name in modes.items() if name}
+    plan.delayed = _delayed_services(docker)
+    if (before.tasks or is_affected or plan.network_modes or plan.delayed) and not drain:
         try:
             dockerd = Dockerd(docker)
             plan.obstacles = (*_obstacles(docker, before), *dockerd.obstacles())
             if not plan.obstacles:
-                plan.config = dockerd.config()
+                plan.lost_on_reload = dockerd.lost_on_reload()
+                plan.config = replace(
+                    dockerd.config(), pinned=json.dumps(dockerd.pinned_settings())
+                )
                 plan.dependents = tuple(dockerd.dependents())
         except HostError as error:
             plan.obstacles = (str(error),)
     if not before.tasks:
         plan.obstacles = ()  # Without tasks, Docker can simply leave the swarm.
-    kept = [container for container in containers if plan.adopts or not container.task_id]
     with contextlib.suppress(HostError):  # dockerd is not visible
-        plan.additions = additions.read(docker, kept)
+        plan.additions = additions.read(docker, plan.kept)
     return plan
+
+
+def _delayed_services(docker: Docker) -> tuple[str, ...]:
+    filters = json.dumps({"status": ["created"], "label": [TASK_LABEL]})
+    names = set()
+    for listed in docker.call("GET", "/containers/json", query={"all": "1", "filters": filters}):
+        with contextlib.suppress(EngineError):  # it has been removed
+            if not docker.call("GET", f"/containers/{listed['Id']}/json")["State"]["Error"]:
+                names.add(listed["Names"][0].lstrip("/").partition(".")[0])
+    return tuple(sorted(names))
 
 
 def with_answers(
@@ -63,9 +84,7 @@ def with_answers(
 
     ``warn`` is told what cannot be verified afterwards, because it does not answer even now.
     """
-    kept = [
-        container for container in plan.before.containers if plan.adopts or not container.task_id
-    ]
+    kept = list(plan.kept)
     mesh = probes.read_mesh(docker)
     hosts = []
     for ip in (address, *mesh.nodes):
@@ -115,7 +134,6 @@ def _open_paths(
 def announce(plan: Plan) -> Iterator[str]:
     """Yield messages that describe the interruptions and changes that a plan will cause."""
     tasks = plan.before.tasks
-    containers = plan.before.containers
     if plan.config is not None:
         yield (
             "The containers on this host keep running. Their overlay networks and published ports"
@@ -125,18 +143,11 @@ def announce(plan: Plan) -> Iterator[str]:
             f"dockerd is killed and started again, which ends 'docker exec' and 'docker logs -f'."
             f" Meanwhile {plan.config.path} has live-restore; it is put back afterwards."
         )
-        holders = [container for container in containers if container.has_socket]
-        names = _names(holder for holder in holders if holder.task_id)
-        if names:
+        if plan.lost_on_reload:
             yield (
-                f"These tasks hold Docker's socket, and get a new container on this host: {names}."
-            )
-        names = _names(holder for holder in holders if not holder.task_id)
-        if names:
-            yield f"These containers hold Docker's socket, and are restarted: {names}."
-        if plan.awaits_promotion:
-            yield (
-                "That waits until this node is a manager again, so that proxies keep their routes."
+                "live-restore stays on until Docker's next start, because a reload would make"
+                f" Docker lose: {', '.join(plan.lost_on_reload)}. Until then, stopping Docker"
+                " does not stop the containers."
             )
         if plan.dependents:
             yield f"systemd may restart these together with Docker: {', '.join(plan.dependents)}."
@@ -148,10 +159,16 @@ def announce(plan: Plan) -> Iterator[str]:
                 "These tasks are stopped, and replaced on any node that can run them:"
                 f" {_names(tasks)}. They lose volumes without a name."
             )
+        if plan.delayed:
+            yield (
+                "These services have a task here that has not started. If they are global, they"
+                f" may skip the rest of their restart delay: {', '.join(plan.delayed)}."
+            )
         yield (
             "Standalone containers keep running. They are off their attachable networks, and this"
             " host's published ports are down, for about 10 s. Docker is not restarted."
         )
+    yield from _announce_sockets(plan)
     yield from additions.announce(plan.additions)
     if plan.bridged:
         yield (
@@ -159,30 +176,55 @@ def announce(plan: Plan) -> Iterator[str]:
             f" {', '.join(plan.bridged)}. Broadcast and added addresses work between migrated"
             " nodes; nodes on Docker keep its limits."
         )
+    if plan.mesh_subnets:
+        yield (
+            "Tasks will see the real addresses of the routing mesh's clients, instead of addresses"
+            f" in the ingress subnet ({', '.join(plan.mesh_subnets)}). If a server has that subnet"
+            " as an allowlist or a trusted proxy, add the addresses of its clients or proxies."
+        )
+
+
+def _announce_sockets(plan: Plan) -> Iterator[str]:
+    if names := _names(task for task in plan.kept if task.task_id and task.has_socket):
+        yield f"These tasks hold Docker's socket, and get a new container on this host: {names}."
+    restarted = plan.before.to_restart
+    if names := _names(container for container in restarted if container.has_socket):
+        yield f"These containers hold Docker's socket, and are restarted: {names}."
+    if names := _names(container for container in restarted if not container.has_socket):
+        yield f"These containers share their network namespaces, and are restarted too: {names}."
+    if plan.awaits_promotion:
+        yield "That waits until this node is a manager again, so that proxies keep their routes."
     if plan.redirects_socket:
         yield "'swarm docker-socket on' is run, so that plain 'docker' still sees the swarm."
+        if not plan.adopts:
+            yield "Restart any other program that stays connected to Docker's socket afterwards."
     elif plan.before.plain_docker and (snap := snap_problem()):
         yield f"Plain 'docker' will no longer see the swarm, because {snap}"
+    elif plan.before.plain_docker and not plain_docker.will_serve_swarm(DEFAULT_SOCKET):
+        yield (
+            "Plain 'docker' will no longer see the swarm, unless you run 'swarm docker-socket on'"
+            " and restart Overswarm's daemon."
+        )
 
 
 def _obstacles(docker: Docker, before: Inventory) -> Iterator[str]:
     text = docker.call("GET", "/version")["Version"]
-    version = tuple(map(int, re.findall(r"\d+", text)[:3]))
+    version = release_of(text)
     if version < OLDEST_ADOPTED:
         yield f"Docker {text} is older than {OLDEST_ADOPTED[0]}.{OLDEST_ADOPTED[1]}"
     temporary = _names(container for container in before.containers if container.is_temporary)
     if temporary and version < KEEPS_TEMPORARY:
         yield f"a restart of Docker {text} would remove containers that run with --rm ({temporary})"
     used: set[str] = set()
-    for task in before.tasks:
-        used.update(task.networks)
+    for container in before.containers:
+        used.update(container.networks)
     for network in docker.call("GET", "/networks"):
         if (
             network["Name"] in used
             and network["Scope"] == "swarm"
             and network["Driver"] != "overlay"
         ):
-            yield f"tasks use the {network['Driver']} network {network['Name']}"
+            yield f"containers use the {network['Driver']} network {network['Name']}"
 
 
 def _names(containers: Iterable[Container]) -> str:

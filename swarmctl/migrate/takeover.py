@@ -18,11 +18,13 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import DeadlineError, PreconditionError
 from swarm.model import NodeState
 from swarm.net.sockets import split_target
+from swarm.reports.migration import Code
 from swarmctl.migrate import bridging, pauses
 from swarmctl.migrate.changes import inventory
-from swarmctl.migrate.check import UNSUPPORTED, WARNING, CheckFailedError, check_files, check_swarm
+from swarmctl.migrate.check import CheckFailedError, check_files, check_swarm
 from swarmctl.migrate.converter import Report, convert
 from swarmctl.migrate.docker import hostname
+from swarmctl.migrate.findings import late_warning
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.inventory import docker_tasks, our_tasks
 from swarmctl.migrate.journal import Plan, Record
@@ -40,7 +42,7 @@ def check(host: Host, record: Record, plan: Plan, rehearsal: Rehearsal, *, force
     host.progress.step("Checking the swarm")
     report = _require_ready(check_swarm(rehearsal, host.unlock_key, plan, force=force))
     for finding in report["Findings"]:
-        host.progress.warn(WARNING.format_map(finding))
+        host.progress.warn(late_warning(finding))
     running, elsewhere = docker_tasks(host.docker, record.node_id)
     plan.before = replace(plan.before, running=running, elsewhere=elsewhere)
     return report
@@ -83,7 +85,7 @@ def converted(host: Host, record: Record, plan: Plan) -> bytes:
     )
     # An update that has begun since the check is finished by our scheduler.
     for finding in report["Findings"]:
-        if finding["Code"] == UNSUPPORTED:
+        if finding["Code"] == Code.UNSUPPORTED:
             raise PreconditionError(
                 f"{finding['Kind']} {finding['Name']} has changed since the check:"
                 f" {finding['Problem']}"
@@ -145,7 +147,9 @@ def _require_ready(report: Report) -> Report:
 def _drain(host: Host, node_id: str) -> str:
     host.docker.update_node(node_id, Availability="drain")
     service_tasks = [task for task in host.docker.tasks_on(node_id) if task.get("ServiceID")]
-    count = sum(task["Status"]["State"] not in _ENDED for task in service_tasks)
+    # Docker moves a waiting task only when its restart delay is over.
+    started = [task for task in service_tasks if task["DesiredState"] != "ready"]
+    count = sum(task["Status"]["State"] not in _ENDED for task in started)
     noun = "task" if count == 1 else "tasks"
     return f"{count} {noun} to stop" if count else ""
 

@@ -23,7 +23,7 @@ from swarm.identity.keystore import CERT_FILE, ROOT_FILE
 from swarm.model import NodeRole
 from swarm.settings.allowlists import effective_key
 from swarm.util.files import read_texts
-from swarmctl.migrate import adoption, attached, pauses, plain_docker, takeover, worker
+from swarmctl.migrate import adoption, attached, network_ids, pauses, plain_docker, takeover, worker
 from swarmctl.migrate.changes import inventory, lost_changes
 from swarmctl.migrate.check import require_active
 from swarmctl.migrate.converter import convert
@@ -72,7 +72,7 @@ def undo(
             attached.remember(host, record)
             if record.manager:
                 _prepare_swarm(host, record, force=force)
-            elif host.is_member(record):
+            elif host.is_member(record) and host.daemon.info().node_id == record.node_id:
                 _drain(host, record, force=force)
             record.undoing = True
             host.journal.save(record)
@@ -159,6 +159,8 @@ def _local_losses(host: Host) -> list[str]:
             "containers lose their overlay networks now, and restart with Docker:"
             f" {', '.join(names)}"
         )
+    for container in network_ids.modes_by_id(host.docker):
+        lines.append(f"{container.name} must be created again, because it has a network's ID")
     return lines
 
 
@@ -238,7 +240,8 @@ def _swarm_losses(host: Host, record: Record, plan: Plan, *, force: bool) -> lis
             f"cannot ask the manager on this host ({error}). If you are sure that no Overswarm"
             " manager of this swarm runs on another host, use --force"
         ) from error
-    others = [node for node in nodes if node.id != record.node_id]
+    own_id = host.daemon.info().node_id
+    others = [node for node in nodes if node.id not in {own_id, record.node_id}]
     managers = [node for node in others if NodeRole.MANAGER in {node.role, node.spec.desired_role}]
     if managers:
         raise PreconditionError(
@@ -247,6 +250,9 @@ def _swarm_losses(host: Host, record: Record, plan: Plan, *, force: bool) -> lis
         )
     if not record.inventory:
         return ["all changes since the takeover, which was interrupted; they cannot be listed"]
+    if own_id != record.node_id:  # The swarm was restored. Docker continues as the earlier node.
+        now["node"].pop(own_id, None)
+        now["node"][record.node_id] = record.inventory["node"][record.node_id]
     lines = lost_changes(record.inventory, now)
     for name in plan.bridged:
         lines.append(
@@ -293,9 +299,16 @@ def _node_losses(host: Host, record: Record, *, force: bool) -> list[str]:
     info = host.daemon.info()
     if info.manager:
         raise PreconditionError(
-            f"this node is a manager now: first run 'swarm node demote {info.hostname}'"
+            f"this node is a manager now: first run 'swarm node demote {info.hostname}'. If it is"
+            " the only one, first promote the host that took the swarm over"
         )
     record.managers = [peer.addr for peer in info.managers] or record.managers
+    if info.node_id != record.node_id:
+        loss = (
+            f"this host has joined again as {info.node_id}, which is not drained. Docker returns as"
+            f" the node {record.node_id}, and must join again if that was removed"
+        )
+        return [loss]
     risks = []
     with contextlib.suppress(SwarmError):  # the drain reports this error later
         risks = list(
@@ -314,7 +327,7 @@ def _drain(host: Host, record: Record, *, force: bool) -> None:
     try:
         drain(host, record.managers, worker_credentials(host.journal.aside), force=force)
     except UnimplementedError:
-        host.progress.detail("skipped: Docker's managers do not let a worker drain itself")
+        host.progress.detail("skipped, as the managers are Docker's: they replace the tasks later")
     except SwarmError as error:
         if not force:
             raise

@@ -6,11 +6,14 @@ node, with the same id, labels and addresses, and no join token is needed.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Mapping
 from dataclasses import replace
 
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.errors import PreconditionError, UnimplementedError
+from swarm.net.sockets import split_target
+from swarm.util.files import read_json
 from swarmctl.migrate.check import MOUNT_ADVICE, immovable
 from swarmctl.migrate.drain import drain, hold, inspect, resume, worker_credentials
 from swarmctl.migrate.host import Host
@@ -35,8 +38,8 @@ def check(journal: Journal, managers: list[str], plan: Plan, *, force: bool) -> 
             " Overswarm there"
         ) from None
     plan.drains = not plan.adopts
-    holds_socket = any(container.has_socket for container in plan.before.containers)
-    plan.awaits_promotion = plan.adopts and holds_socket and answer.awaits_promotion
+    holds_socket = any(container.has_socket for container in plan.kept)
+    plan.awaits_promotion = holds_socket and answer.awaits_promotion
     plan.before = replace(plan.before, running=dict(answer.running))
     risks = list(answer.drain_risks) if plan.drains else []
     if risks and not force:
@@ -71,13 +74,33 @@ def join(host: Host, record: Record) -> None:
     request = local_pb2.JoinRequest(
         remote_addrs=record.managers,
         listen_addr=record.listen_addr,
-        advertise_addr=record.advertise_addr,
+        advertise_addr="" if detects_address(host.journal, record) else record.advertise_addr,
         data_path_addr=record.data_path_addr,
         root_ca=credentials.root_pem,
         certificate=credentials.cert_pem or b"",
         key=credentials.key_pem or b"",
     )
     host.daemon.local.Join(request, timeout=host.enter_timeout)
+
+
+def detects_address(journal: Journal, record: Record) -> bool:
+    """Return whether Docker chose this node's address at each start, and our agent finds the same.
+
+    It must then stay free to follow the host's address.
+    """
+    saved = read_json(journal.aside / "docker-state.json") or {}
+    if saved.get("AdvertiseAddr") or saved.get("LocalAddr"):
+        return False
+    sources = set()
+    for address, port in map(split_target, record.managers):
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            try:
+                probe.connect((address, port))  # sends nothing
+            except OSError:
+                return False
+            sources.add(probe.getsockname()[0])
+    return sources == {record.advertise_addr}
 
 
 def awaits_promotion(host: Host, record: Record) -> bool:

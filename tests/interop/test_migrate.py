@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -13,10 +14,12 @@ from pathlib import Path
 import pytest
 from support.application.client import Client
 from support.docker.docker_swarm import SECONDS, DockerSwarm, docker_swarm, stack_files
+from support.waiting import eventually
 
 from swarmctl.lab.demo_migrate import lossless_ping
 from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until
+from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.journal import Journal
 
 pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
@@ -182,9 +185,18 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         assert "daemon.json has live-restore" in check
         assert "get a new container on this host: shop_proxy." in check
 
+        assert "has changed since" not in check
+
+        # The restart of Docker would apply an edit that is still pending.
+        (engine.folder / "daemon.json").write_text('{"no-such-setting": 1}')
+        assert "no-such-setting" in swarm.migrate("m1", "check", status=2)
+        (engine.folder / "daemon.json").write_text(config)
+
         leftover = cluster.lab.state.state_dir("m1") / "leftover"
         leftover.touch()
-        assert "is not empty (leftover)" in swarm.migrate("m1", status=2)
+        refusal = swarm.migrate("m1", status=2)
+        assert "is not empty (leftover)" in refusal
+        assert "daemon.json has changed since Docker started" in refusal
         leftover.unlink()
 
         # The daemon cannot reach its manager, which interrupts the takeover after Docker's has
@@ -215,7 +227,8 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         ((_, proxy),) = swarm.running("shop_proxy.")
         assert str(cluster.lab.state.run_dir("m1")) in engine.docker("inspect", proxy)
         assert (engine.folder / "daemon.json").read_text() == config
-        assert engine.docker("info", "--format", "{{.LiveRestoreEnabled}}") == "false\n"
+        stays_on = "live-restore stays on" in check
+        assert json.loads(engine.docker("info", "-f{{.LiveRestoreEnabled}}")) == stays_on
         await_page(swarm, "m1", "guest", "web", "db", "proxy", "mesh", "tool")
         swarm.mixed.eventually_pings("m1", "office-tool-1", "visitor")
         for port in (80, 8000, 5432):
@@ -240,6 +253,56 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
         )
         assert swarm.running("shop_proxy.") == [("m1", proxy)]
         assert read(swarm, "shop_proxy.", "/cache/rows") == ["precious\n"]
+
+        go_back_after_a_restore(swarm, tmp_path)
+        assert read(swarm, "shop_db.", "/data/rows") == ["precious\n"]
+
+
+def go_back_after_a_restore(swarm: DockerSwarm, folder: Path) -> None:
+    cluster = swarm.mixed.cluster
+    phrase = folder / "phrase"
+    phrase.touch(0o600)
+    phrase.write_text("0123456789abcdef" * 2)
+    backup = (str(folder / "backup"), f"--passphrase-file={phrase}")
+    cluster.swarm("m1", "backup", *backup)
+    cluster.swarm("m1", "leave", "--force")
+    cluster.swarm("m1", "restore", *backup)
+    losses = swarm.migrate("m1", "undo", "--yes", status=3)
+    assert "service shop_web was changed" in losses
+    assert "node m1" not in losses
+    swarm["m1"].stop()
+    swarm["m1"].start()
+    swarm.migrate("m1", "undo")
+    swarm.await_running(shop_web=2, shop_db=1)
+
+
+@pytest.mark.release
+def test_the_doctor_recognises_an_engine_that_an_earlier_migration_reloaded() -> None:
+    with docker_swarm("hup", managers=("m1",)) as swarm:
+        engine, lab = swarm["m1"], swarm.mixed.cluster.lab
+        swarm.service("web")
+        swarm.await_tasks(web=1)
+        assert "Warning" not in swarm.migrate("m1")
+
+        def is_reported() -> bool:
+            return "Docker has reloaded its configuration" in swarm.swarm("m1", "doctor").stdout
+
+        assert not is_reported()
+        lab.kill("m1")  # so that it does not see the event
+        (engine.folder / "daemon.json").write_text('{"live-restore": false}')
+        engine.signal(signal.SIGHUP)
+        eventually(lambda: engine.docker("info", "-f{{.LiveRestoreEnabled}}"), "false\n")
+        for _ in range(256):  # until the engine has forgotten the event too
+            Docker(str(engine.socket)).call("POST", "/volumes/prune")
+        assert "reload" not in engine.docker("events", "--since=1", "--until=0s")
+        lab.start("m1")
+        eventually(is_reported, True, seconds=SECONDS)
+        engine.stop()
+        engine.start()
+        swarm.await_running(web=1)
+        assert not is_reported()
+        engine.signal(signal.SIGHUP)
+        eventually(is_reported, True, seconds=SECONDS)
 
 
 def has_no_routes(client: Client, proxy: str) -> bool:
@@ -339,6 +402,7 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
             with lossless_ping(swarm["m2"], "left", "right"):
                 output = swarm.migrate("m1", *choice)
             assert "lan: it stays bridged, because container vpn has NET_ADMIN" in output
+            assert "add --bridged" not in output, "this advice would come too late"
             assert "too late" in swarm.migrate("m1", "--routed", "lan", status=1)
             assert "vpn loses the addresses that it has added: 10.61.0.200" in output
             assert "vpn no longer has 10.61.0.200" in output

@@ -105,8 +105,8 @@ def migrate(
     """Take over a running Docker swarm.
 
     Run this on one of Docker's managers first: the swarm continues with an Overswarm manager on
-    that host. Then run it on the other hosts whenever it suits you, to move them from Docker's
-    swarm mode to Overswarm.
+    that host. The other managers are demoted; migrate and promote them next. Workers can follow at
+    any time, or stay in Docker's swarm mode.
 
     On this host, dockerd is killed and restarted, and overlay networks and published ports are
     unavailable for a few seconds. Containers keep running, except that those that mount Docker's
@@ -135,20 +135,21 @@ def migrate(
             _print_findings(failed.report)
             click.echo(f"Error: {failed}", err=True)
             ctx.exit(NOT_READY)
-        if not record.manager or not host.daemon.info().manager:
+        info = host.daemon.info()
+        if not record.manager or not info.manager:
             click.echo(
-                f"This node ({record.node_id}) now runs on Overswarm.\n"
+                f"This node ({info.node_id}) now runs on Overswarm.\n"
                 "To see which steps are left, run 'swarm migrate' on the host that took the swarm"
                 " over."
             )
             if host.journal.load_plan().awaits_promotion:
                 click.echo(
                     "\nContainers with Docker's socket see no changes until this node is a manager"
-                    f" again. Next:\n\n  on a manager: swarm node promote {record.node_id}\n"
+                    f" again. Next:\n\n  on a manager: swarm node promote {info.node_id}\n"
                     "  on this host: swarm migrate"
                 )
             return 0
-        click.echo(f"The swarm runs on Overswarm, with this node ({record.node_id}) as a manager.")
+        click.echo(f"The swarm runs on Overswarm, with this node ({info.node_id}) as a manager.")
         _print_steps(forward.next_steps(host.daemon.nodes(), record))
     return 0
 

@@ -10,7 +10,7 @@ from support.docker.docker_files import network, secret, service, state_of, task
 
 from manager.cluster.node_move import never_replaced, running_counts, with_role
 from manager.migrate.convert import convert
-from manager.migrate.report import Code, describe
+from manager.migrate.report import describe
 from manager.rpc.node_workload import node_workload
 from manager.scheduler.planner import plan_service
 from manager.store import Store
@@ -18,6 +18,7 @@ from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
 from swarm.contract import AVAILABILITY_LABEL, FORMER_MANAGER_LABEL, PREDEFINED_LABEL
 from swarm.errors import WireError
 from swarm.model import NodeAvailability, NodeRole, NodeState, TaskState
+from swarm.reports.migration import Code
 
 COMPLETE, SHUTDOWN = types_pb2.TASK_STATE_COMPLETE, types_pb2.TASK_STATE_SHUTDOWN
 
@@ -259,6 +260,7 @@ def test_networks_that_only_docker_would_have_created_are_taken_over():
     old.spec.annotations.labels["com.docker.swarm.internal"] = "true"
     view = restored(host, sloppy, old)
     assert len(view.networks) == 3
+    assert describe(state_of(host, sloppy, old), view, [])["Counts"]["Networks"] == 2
     assert view.networks.ingress().id == "ingress"
 
 
@@ -304,3 +306,48 @@ def test_files_without_a_cluster_are_refused():
     state.objects["cluster"].clear()
     with pytest.raises(WireError, match="lack the swarm's settings"):
         convert(state, 0)
+
+
+@pytest.mark.parametrize("has_history", [True, False])
+@pytest.mark.parametrize("mode", [{"replicated": {"replicas": 1}}, {"global": {}}])
+def test_a_waiting_task_keeps_the_rest_of_its_restart_delay(mode, has_history):
+    nightly = service("nightly", **mode)
+    nightly.spec.task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
+    nightly.spec.task.restart.delay.seconds = 86400
+    ended = task(nightly, state=COMPLETE, desired=SHUTDOWN)
+    ended.id = "ended"
+    waiting = task(nightly, state=TaskState.READY, desired=TaskState.READY)
+    view = restored(nightly, waiting, *[ended] * has_history)
+    due = (waiting.meta.created_at.seconds + 86400) * 10**9
+
+    def starts(now):
+        slots = plan_service(view, view.services.require("nightly"), now).slots
+        changes = [changed for slot in slots for changed in slot.changes.values()]
+        return any(changed.desired_state is TaskState.RUNNING for changed in changes)
+
+    assert [starts(due - 1), starts(due)] == [False, True]
+    assert view.tasks.require(waiting.id).slot_state.restarts == has_history
+
+
+def test_a_waiting_task_on_a_drained_node_is_no_obstacle():
+    nightly, drained = service("nightly"), files.node("w2")
+    drained.spec.availability = types_pb2.NODE_AVAILABILITY_DRAIN
+    waiting = task(nightly, node_id="w2", state=TaskState.READY, desired=TaskState.READY)
+    assert findings(drained, nightly, waiting) == []
+
+
+@pytest.mark.parametrize("reason", ["no suitable node (insufficient resources)", ""])
+@pytest.mark.parametrize(
+    "state", [types_pb2.UPDATE_STATE_UPDATING, types_pb2.UPDATE_STATE_ROLLBACK_STARTED]
+)
+def test_an_update_in_progress_is_reported_with_its_cause_and_a_way_out(state, reason):
+    web = service("web")
+    web.previous_spec.CopyFrom(web.spec)
+    web.update_status.state = state
+    pending = task(web, node_id="", state=TaskState.PENDING)
+    pending.status.err = reason
+    (finding,) = converted(web, pending).findings
+    assert finding.problem.endswith(reason or "in progress")
+    assert finding.advice.startswith("wait") == (not reason)
+    assert "docker service update web" in finding.advice
+    assert ("service rollback" in finding.advice) == (state == types_pb2.UPDATE_STATE_UPDATING)

@@ -17,6 +17,7 @@ from swarmctl.migrate.check import immovable
 from swarmctl.migrate.dockerd import Config
 from swarmctl.migrate.inventory import Container, Inventory, OverlayPath, Promise, differences
 from swarmctl.migrate.journal import Journal, Plan
+from swarmctl.migrate.plan import announce
 
 SOLO = Container(
     id="1",
@@ -93,6 +94,18 @@ def test_a_task_with_the_socket_needs_a_healthy_replacement():
     assert problems(Promise.AWAIT_PROMOTION, before) == []
 
 
+@pytest.mark.parametrize("promise", [Promise.ADOPT, Promise.DRAIN])
+def test_a_container_with_the_socket_restarts_before_its_sidecar(promise):
+    sidecar = Container(id="3", name="sidecar", netns_owner=SOLO.id)
+    before = Inventory(containers=(sidecar, replace(SOLO, has_socket=True)))
+    assert [container.name for container in before.to_restart] == ["solo", "sidecar"]
+    config = Config(path="/a", original=None) if promise is Promise.ADOPT else None
+    assert "are restarted: solo." in " ".join(announce(Plan(before=before, config=config)))
+    assert "solo has not been restarted" in problems(promise, before)
+    restarted = tuple(replace(old, started_at="night") for old in before.containers)
+    assert problems(promise, before, containers=restarted) == []
+
+
 def test_a_port_that_hangs_up_does_not_count_as_open(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
         target = f"127.0.0.1:{server.getsockname()[1]}"
@@ -145,8 +158,10 @@ def test_dockers_configuration_is_put_back_exactly(tmp_path, original):
 
 def test_later_changes_to_dockers_configuration_are_kept(tmp_path):
     path = tmp_path / "daemon.json"
-    config = Config(path=str(path), original=None)
-    path.write_text('{"live-restore": true, "debug": true}')
+    config = Config(path=str(path), original=None, pinned='{"host-gateway-ip": "172.17.0.1"}')
+    config.set_live_restore(value=True)
+    assert "172.17.0.1" in path.read_text()
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"debug": True}))
     config.set_live_restore(value=False)
     config.put_back()
     assert json.loads(path.read_text()) == {"live-restore": False, "debug": True}

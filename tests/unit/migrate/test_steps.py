@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 
 import pytest
 
@@ -12,6 +13,7 @@ from swarm.model import EngineDescription, Node, NodeDescription, NodeRole, Node
 from swarmctl.migrate.changes import lost_changes
 from swarmctl.migrate.forward import next_steps
 from swarmctl.migrate.journal import Journal, Record
+from swarmctl.migrate.worker import detects_address
 
 BEFORE = {
     "service": {"s": ["web", "1"], "d": ["db", "1"]},
@@ -39,8 +41,10 @@ def test_former_managers_come_first_in_the_next_steps():
     nodes = [*done, node("a1"), node("m3", ours=True), node("m4"), node("a2", ours=True)]
     assert [step[:2] for step in next_steps(nodes, record)] == [
         ("m1", "swarm node promote m3"),
+        ("m3", "swarm migrate"),
         ("m4", "swarm migrate"),
         ("m1", "swarm node promote m4"),
+        ("m4", "swarm migrate"),
         ("a1", "swarm migrate"),
     ]
     assert next_steps(done, record) == []
@@ -103,3 +107,20 @@ def test_a_migration_is_obsolete_once_docker_is_in_a_swarm_again(
 def test_only_one_migration_runs_on_a_host(tmp_path):
     with Journal(tmp_path).locked(), pytest.raises(PreconditionError, match="already running"):
         Journal(tmp_path).locked().__enter__()
+
+
+@pytest.mark.parametrize(
+    ("saved", "address", "is_detected"),
+    [
+        ({}, "127.0.0.1", True),
+        ({}, "192.0.2.7", False),
+        ({"AdvertiseAddr": "127.0.0.1:2377"}, "127.0.0.1", False),
+        ({"LocalAddr": "127.0.0.1"}, "127.0.0.1", False),
+    ],
+)
+def test_a_workers_detected_address_does_not_become_fixed(tmp_path, saved, address, is_detected):
+    journal = Journal(tmp_path)
+    journal.aside.mkdir()
+    (journal.aside / "docker-state.json").write_text(json.dumps(saved))
+    record = Record(node_id="w", manager=False, advertise_addr=address, managers=["127.0.0.1:2377"])
+    assert detects_address(journal, record) == is_detected
