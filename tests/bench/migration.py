@@ -222,7 +222,7 @@ def _convert(folder: str) -> tuple[dict, bytes, float]:
         "import resource, subprocess, sys; subprocess.run(sys.argv[1:], check=True);"
         " print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss, file=sys.stderr)"
     )
-    convert = [sys.executable, "-m", "manager.migrate", "--state", folder]
+    convert = [sys.executable, "-m", "manager.migrate", "--output=state", folder]
     result = subprocess.run(
         [sys.executable, "-c", measure, *convert], input=b"", capture_output=True, check=True
     )
