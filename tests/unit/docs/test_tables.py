@@ -12,6 +12,7 @@ from agent.dataplane.plan.timeouts import UDP_SYSCTLS
 from manager.scheduler import nodes
 from swarm.api.overswarm.v1 import rollouts_pb2
 from swarm.reports.flows import FlowFacts
+from swarm.reports.migration import Code
 from swarmctl.cli.networking import flows
 from swarmctl.deploy.plan import Action
 from swarmctl.diagnose.check import Check, Status
@@ -58,6 +59,10 @@ def literal_faults():
                 | ast.AnnAssign(target=ast.Name("FAULT"), value=code)
             ):
                 yield from strings(ast.walk(code)) - {""}
+
+
+def test_migration_codes():
+    assert listed(FAULTS, "Migration codes") == set(Code)
 
 
 def test_fault_codes():
