@@ -1,4 +1,7 @@
-"""Random Docker swarms: either the check refuses and nothing changes, or all works afterwards."""
+"""Random Docker swarms: either the check refuses and nothing changes, or all works afterwards.
+
+The migrated swarm goes on living, and the same steps without a migration are the control.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,22 @@ import dns.message
 import dns.rrset
 import pytest
 from support.docker.docker_swarm import SECONDS, DockerSwarm, docker_swarm
+from support.docker.habits import PAGE, Life, dockerd_flags
 from support.docker.random_swarm import Design, draw
 from support.waiting import eventually
 
+from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
 from swarmctl.lab.engine import BUSYBOX, installed_version
 
-pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.release, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
 
-SEEDS = range(21)
+CI_SEED = 1
+"""A swarm of one host that has most habits."""
+SEEDS = [pytest.param(seed, marks=[pytest.mark.release] * (seed != CI_SEED)) for seed in range(30)]
+CONTROL_SEEDS = (14, 29)
+"""These have all habits between them."""
 
-PAGE = "hello from docker\n"
 OUTSIDE = "192.0.2.200"
 """The address of a host that is not in the swarm."""
 
@@ -37,44 +45,129 @@ ls -A "$0" "$1"; swarm info --format {{.Swarm}}
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_swarm_is_refused_unchanged_or_works_afterwards(seed, tmp_path):
     design = draw(seed)
-    managers, workers = design.hosts[:1], design.hosts[1:]
-    with docker_swarm(
-        "rnd",
-        managers=managers,
-        workers=workers,
-        daemons=design.hosts,
-        init=design.init,
-        mtu=design.mtu,
-        configure=partial(configure_host, design),
-    ) as swarm:
-        deploy(swarm, design, tmp_path)
+    with all_faults() as trying, living_swarm(design, tmp_path) as life:
+        swarm = life.swarm
         assert "m1" in swarm.ours("node", "ls"), "the idle daemon hides Docker's swarm"
+        with trying("follow_advice"):
+            life.follow_advice()
         containers = swarm.containers()
         for host in design.hosts:
-            before = snapshot(swarm, host)
-            result = swarm.swarm(host, "migrate", f"--timeout={SECONDS}", "--unlock-key-file=-")
-            output = result.stdout + result.stderr
+            before = snapshot(swarm, host) if design.obstacle else None
+            result = migrate(life, host)
             if result.returncode == 2 and design.obstacle:
                 assert snapshot(swarm, host) == before
                 return
-            assert result.returncode == 0, output
-            if host == "m1":
-                assert ("job: ended tasks beyond the history" in output) == design.has_old_jobs
-                assert ("overlaps the hosts' route" in output) >= hides_lan(swarm, design)
+            assert result.returncode == 0, result.stdout + result.stderr + history(swarm, host)
         assert not design.obstacle, "take it out of OBSTACLES if it is supported now"
-
-        def lost():
-            now = swarm.containers().items()
-            return [item[1][1][:4] for item in containers.items() if item not in now]
-
-        eventually(lost, ["job."] * design.has_old_jobs, seconds=SECONDS)
+        with trying("announcements"):
+            check_announcements(life)
+        with trying("containers"):
+            check_containers(life, containers)
         with outside_world(swarm, design, tmp_path) as clients:
             await_working(swarm, design, clients)
-            old = set(swarm.running("web"))
-            for service in design.services:
-                swarm.ours("service", "update", "-d", "--no-resolve-image", "--force", service.name)
-            eventually(lambda: old & set(swarm.running("web")), set(), seconds=SECONDS)
-            await_working(swarm, design, clients)
+            for step in life.steps():
+                with trying(step.__name__):
+                    step()
+                    if step in {life.replace_tasks, life.restart_engine}:
+                        await_working(swarm, design, clients)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("seed", CONTROL_SEEDS)
+def test_the_same_steps_work_without_a_migration(seed, tmp_path):
+    design = draw(seed)
+    design.init = [flag for flag in design.init if flag != "--autolock"]  # a restart would lock it
+    with living_swarm(design, tmp_path) as life:
+        for step in life.steps():
+            step()
+
+
+@contextmanager
+def all_faults():
+    """Provide a context for each step, and fail only at the end, so that no fault hides another."""
+    faults = []
+
+    @contextmanager
+    def trying(step: str):
+        try:
+            yield
+        except (AssertionError, SwarmError) as error:
+            error.add_note(f"in the step {step}")
+            faults.append(error)
+
+    try:
+        yield trying
+    finally:
+        if faults:
+            raise ExceptionGroup("the migration has broken something", faults)
+
+
+@contextmanager
+def living_swarm(design: Design, folder):
+    with docker_swarm(
+        "rnd",
+        managers=design.hosts[:1],
+        workers=design.hosts[1:],
+        daemons=design.hosts,
+        init=[*design.init, "--dispatcher-heartbeat=30s"],  # a busy machine must not lose nodes
+        dockerd=dockerd_flags(design),
+        mtu=design.mtu,
+        configure=partial(configure_host, design),
+    ) as swarm:
+        deploy(swarm, design, folder)
+        life = Life(swarm, design, folder)
+        life.begin()
+        if design.obstacle == "paused node":  # our agent connects no standalone containers there
+            swarm["m1"].docker("node", "update", "--availability=pause", design.hosts[-1])
+        yield life
+
+
+def migrate(life: Life, host: str) -> subprocess.CompletedProcess[str]:
+    drain = ["--drain", "--force"] * (life.design.drains and host == "m1")
+    life.swarm.mixed.has_dockers_managers = False
+    result = life.swarm.swarm(
+        host, "migrate", *drain, f"--timeout={SECONDS}", "--unlock-key-file=-"
+    )
+    life.announced += result.stderr.partition("Taking Docker out of swarm mode")[0]
+    return result
+
+
+def history(swarm: DockerSwarm, host: str) -> str:
+    """Return the containers and the daemon's log, which explain a failed migration."""
+    log = swarm.mixed.cluster.lab.state.log(host).read_text()
+    return swarm[host].attempt("ps", "-a").stdout + log[-20000:]
+
+
+def check_announcements(life: Life) -> None:
+    design = life.design
+    announced = life.announced
+    assert ("job: ended tasks beyond the history" in announced) == design.has_old_jobs
+    assert ("overlaps the hosts' route" in announced) >= hides_lan(life.swarm, design)
+    assert announced.count("real addresses of the routing mesh's clients") == 1
+    assert ("Docker's API on" in announced) == ("TCP port" in design.habits)
+    assert ("Warning: container" in announced) == ("panel" in design.habits)
+    assert "Docker's setting" not in announced
+    assert "has changed since" not in announced
+
+
+def check_containers(life: Life, before) -> None:
+    """Check that exactly the announced containers have restarted or gone."""
+    design = life.design
+    trims_jobs = design.has_old_jobs and not design.drains
+    expected = ["job"] * trims_jobs + ["panel", "panel-helper"] * ("panel" in design.habits)
+
+    def changed():
+        now = life.swarm.containers()
+        names = []
+        for key, (host, name, state, _) in before.items():
+            service, is_task, _ = name.partition(".")
+            is_drained = design.drains and is_task and (host == "m1" or service == "job")
+            is_idle = service in {"nightly", "stuck"} and state != "running"
+            if now.get(key) != before[key] and not is_drained and not is_idle:
+                names.append(service)
+        return sorted(names)
+
+    eventually(changed, expected, seconds=SECONDS)
 
 
 def configure_host(design: Design, lab, host) -> str:
@@ -98,7 +191,7 @@ def deploy(swarm: DockerSwarm, design: Design, folder) -> None:
         attachable = ["--attachable"] * (network is design.networks[0])
         docker("network", "create", "-d", "overlay", *attachable, *network.flags, network.name)
     for service in design.services:
-        swarm.service(service.name, "--update-parallelism=0", *service.flags)
+        swarm.service(service.name, "--update-parallelism=0", "--restart-delay=1s", *service.flags)
     if design.has_old_jobs:
         swarm.service("job", "--mode=replicated-job", command=["echo"])
 
@@ -109,10 +202,6 @@ def deploy(swarm: DockerSwarm, design: Design, folder) -> None:
         docker("service", "update", "-d", "--no-resolve-image", "--force", "job")
         eventually(completed, 2, seconds=SECONDS)
     swarm.await_tasks(**{service.name: service.tasks for service in design.services})
-    for host in design.hosts:
-        swarm.mixed.serve(host, f"guest-{host}", "net0", (f"--network-alias=visitor-{host}",))
-    if design.obstacle == "paused node":  # our agent connects no standalone containers there
-        docker("node", "update", "--availability=pause", design.hosts[-1])
 
 
 def snapshot(swarm: DockerSwarm, host: str) -> list[object]:

@@ -226,10 +226,11 @@ def docker_swarm(
     workers: Sequence[str] = (),
     daemons: Sequence[str] = ("m1",),
     init: Sequence[str] = (),
+    dockerd: Sequence[str] = (),
     mtu: int = 1500,
     configure: Callable[[Lab, str], str] = lambda lab, host: lab.state.require(host).address,
 ) -> Iterator[DockerSwarm]:
-    """Provide a swarm; ``init`` are flags of ``docker swarm init``.
+    """Provide a swarm; ``init`` are flags of ``docker swarm init``, and ``dockerd`` of the engines.
 
     ``configure`` prepares a host before its engine starts, and returns the address to advertise.
     """
@@ -240,7 +241,9 @@ def docker_swarm(
             if host not in daemons:
                 lab.add_bare(host)
         addresses = {host: configure(lab, host) for host in hosts}
-        engines = start_engines(lab, hosts, program=os.environ.get("SWARM_TEST_DOCKERD", "dockerd"))
+        engines = start_engines(
+            lab, hosts, *dockerd, program=os.environ.get("SWARM_TEST_DOCKERD", "dockerd")
+        )
         try:
             first = engines[hosts[0]]
             first.docker("swarm", "init", "--advertise-addr", addresses[hosts[0]], *init)

@@ -1,4 +1,4 @@
-"""Draws a Docker swarm from a seed: its hosts' addresses and routes, networks and services."""
+"""Draws a Docker swarm from a seed: its hosts' addresses, networks, services and habits."""
 
 from __future__ import annotations
 
@@ -68,6 +68,17 @@ SERVICE_FLAGS = (
 OBSTACLES = ("device", "tiny MTU", "conflicting options", "paused node")
 """Things that work on Docker, but that our agent refuses."""
 
+HABITS = (
+    "host-gateway",
+    "pools",
+    "TCP port",
+    "panel",
+    "network IDs",
+    "nightly job",
+    "stuck update",
+)
+"""Things that real hosts have, and that a migration must keep or announce. See ``habits``."""
+
 
 @dataclass(kw_only=True)
 class Network:
@@ -94,6 +105,8 @@ class Design:
     Attributes:
         obstacle: one of ``OBSTACLES``, or empty if the migration has to succeed.
         has_old_jobs: a job has more ended tasks than the history limit.
+        habits: some of ``HABITS``.
+        drains: the manager is migrated with ``--drain``.
     """
 
     hosts: list[str]
@@ -105,6 +118,9 @@ class Design:
     services: list[Service] = field(default_factory=list)
     obstacle: str = ""
     has_old_jobs: bool = False
+    habits: list[str] = field(default_factory=list)
+    drains: bool = False
+    nightly_mode: str = "replicated"
 
 
 def draw(seed: int) -> Design:
@@ -133,6 +149,18 @@ def draw(seed: int) -> Design:
         design.services.append(_service(rng, design, number, flags(SERVICE_FLAGS, 0.25)))
     if rng.random() < 0.25:
         _add_obstacle(design, rng.choice(OBSTACLES))
+        return design
+    design.habits = some(HABITS, 0.6)
+    design.drains = rng.random() < 0.2
+    if not design.drains:
+        design.nightly_mode = rng.choice(("replicated", "global"))
+    has_global = any("--mode=global" in service.flags for service in design.services)
+    has_idle_manager = "w1" in design.hosts and not has_global and rng.random() < 0.7
+    for service in design.services:
+        if has_idle_manager:
+            service.flags.append("--constraint=node.role==worker")
+        if "host-gateway" in design.habits:
+            service.flags.append("--host=host.docker.internal:host-gateway")
     return design
 
 
