@@ -1,4 +1,4 @@
-"""Detects that an earlier version keeps serving, and finds the cause. This module does no I/O.
+"""Detects that an earlier version keeps serving, and finds the cause.
 
 The update's message and the rollout report both come from here, and clients only show them.
 """
@@ -98,7 +98,7 @@ def _describe_end(task: Task) -> str:
     if task.status.state is TaskState.COMPLETE:
         return "a new task has exited with status 0"
     verb = "was rejected" if task.status.state is TaskState.REJECTED else "has failed"
-    error = task.status.err.partition("\n")[0][:MAX_ERROR_LENGTH]
+    error = " ".join(task.status.err.splitlines())[:MAX_ERROR_LENGTH]
     return f"a new task {verb} ({error})" if error else f"a new task {verb}"
 
 

@@ -1,4 +1,4 @@
-"""The update rules for programs that finish without listening. This module does no I/O.
+"""The update rules for programs that finish without listening.
 
 Docker counts such a task as running at once, whereas our nodes first wait for it to listen. These
 rules keep that wait from changing the outcome for tools that start jobs with a forced update.

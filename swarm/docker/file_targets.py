@@ -1,4 +1,4 @@
-"""Determines where secrets, configs and mounts appear in a container. This module does no I/O."""
+"""Determines where secrets, configs and mounts appear in a container."""
 
 from __future__ import annotations
 
