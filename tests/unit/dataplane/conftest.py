@@ -75,7 +75,11 @@ class FakeKernel:
         self.host_routes: tuple[HostRoute, ...] = ()
         self.applied = 0
         self.fail_after: int | None = None
-        self.monitor = SimpleNamespace(trust=lambda _: None, suspect=lambda _: None)
+        self.monitor = SimpleNamespace(
+            trust=lambda _: None,
+            suspect=lambda _: None,
+            containers=SimpleNamespace(trust=lambda *_: None),
+        )
         """It has no notifications, so no comparison may be skipped."""
 
     @property
