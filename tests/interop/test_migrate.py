@@ -293,7 +293,7 @@ def test_the_doctor_recognises_an_engine_that_an_earlier_migration_reloaded() ->
         engine.signal(signal.SIGHUP)
         eventually(lambda: engine.docker("info", "-f{{.LiveRestoreEnabled}}"), "false\n")
         for _ in range(256):  # until the engine has forgotten the event too
-            Docker(str(engine.socket)).call("POST", "/volumes/prune")
+            Docker(str(engine.socket)).call("POST", f"/images/{IMAGE}/tag", query={"repo": "other"})
         assert "reload" not in engine.docker("events", "--since=1", "--until=0s")
         lab.start("m1")
         eventually(is_reported, True, seconds=SECONDS)
