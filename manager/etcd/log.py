@@ -105,6 +105,8 @@ class EtcdLog:
             self._replica.highest_index = await self._highest_index.load()
             if self._force_new_group:
                 await self._client.transact(self._layout.found_anew(self._member), CREATE_SECONDS)
+                # Assume that entries were lost: this disk may have been restored along with etcd.
+                self._replica.highest_index = await self._replica.catch_up(CREATE_SECONDS) + 1
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._serve_reads())
                 tasks.create_task(self._watch())

@@ -34,6 +34,7 @@ from manager.rpc.leader import LeaderTracker
 from manager.rpc.membership import NEW_MEMBER, RAFT_ID_KEY
 from manager.scheduler import Scheduler
 from manager.store import Store
+from manager.store.recovery import MIN_FIRST_VERSION
 from swarm.api.docker.swarmkit import (
     ca_pb2,
     ca_pb2_grpc,
@@ -614,6 +615,7 @@ async def test_a_forced_new_cluster_keeps_the_state(three: Group) -> None:
     last.settings = {**last.settings, "force_new_cluster": True}
     await last.start()
     assert "web" in await names(last)
+    assert last.manager.store.index > MIN_FIRST_VERSION
     assert len(last.manager.managers()) == 1
     await until(lambda: {last.view.nodes.require(n).role for n in gone} == {NodeRole.WORKER})
     last.settings = {**last.settings, "force_new_cluster": False}
