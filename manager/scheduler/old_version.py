@@ -25,7 +25,7 @@ from swarm.model import NodeAvailability, Service, Task, TaskState
 from swarm.reports.rollout import OldVersion, WaitCause
 from swarm.util.durations import SECOND
 
-PATIENCE: Final = 45 * SECOND
+PROGRESS_TIMEOUT: Final = 45 * SECOND
 """How long an update may make no progress before it counts as stuck, in nanoseconds.
 
 With the default restart delay, that is enough for four nodes to reject a task.
@@ -54,12 +54,12 @@ def find_old_version(view: View, service: Service, survey: Survey, now: int) -> 
     cause = cause or _skipped_node(view, service, survey.frozen)
     if not cause:
         return None
-    is_overdue = now > _last_progress(service, survey.wanted) + update.config.delay + PATIENCE
+    deadline = _last_progress(service, survey.wanted) + update.config.delay + PROGRESS_TIMEOUT
     is_trying = any(_is_trying(slot, now) for slot in survey.wanted)
     return OldVersion(
         tasks=len(slots),
         text=f"{describe_old_version(len(slots))}: {cause}",
-        is_stuck=is_overdue and not (awaits_node or is_trying),
+        is_stuck=now > deadline and not (awaits_node or is_trying),
     )
 
 

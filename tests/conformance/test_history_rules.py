@@ -25,7 +25,7 @@ from conformance.histories.model import (
     Version,
 )
 from conformance.histories.rules import RULES, Rule
-from conformance.histories.settling import PATIENCE, Settling
+from conformance.histories.settling import CHANGE_TIMEOUT, Settling
 
 OLD = "an old version still runs in 2 tasks"
 
@@ -157,7 +157,7 @@ def test_a_stored_run_is_reused_only_for_the_same_history(tmp_path):
 def settles_at(history, tasks_at, state="completed", *, is_repaired=False):
     """Return the simulated second at which a service has settled, or None."""
     settling = Settling(history, (), is_repaired=is_repaired)
-    for now in range(2 * PATIENCE):
+    for now in range(2 * CHANGE_TIMEOUT):
         status = Status(
             time=now, version=1, replicas=1, state=state, message="", tasks=tasks_at(now)
         )
@@ -171,7 +171,7 @@ def test_a_slow_start_is_awaited():
 
 
 def test_a_stuck_update_is_observed_in_the_end():
-    assert settles_at(SOUND, lambda _: [task("running")], "updating") == PATIENCE
+    assert settles_at(SOUND, lambda _: [task("running")], "updating") == CHANGE_TIMEOUT
 
 
 def test_only_a_faulty_version_settles_while_it_keeps_failing():

@@ -10,10 +10,10 @@ from conformance.histories.model import LASTING, History, Image, Program, Task
 
 QUIET_POLLS = 2
 """Polls without a change after which a service with nothing left to do has settled."""
-PATIENCE = 75
+CHANGE_TIMEOUT = 75
 """Seconds without a change after which a wait counts as endless. It exceeds all restart delays."""
-TRANSIT_PATIENCE = 300
-"""``PATIENCE`` while a task starts or stops, which can take minutes on a busy machine."""
+TRANSIT_TIMEOUT = 300
+"""``CHANGE_TIMEOUT`` while a task starts or stops, which can take minutes on a busy machine."""
 ATTEMPTS = 2
 """Failures in one slot after which further ones are no longer a change."""
 PLACEMENT_ATTEMPTS = 8
@@ -76,15 +76,15 @@ class Settling:
         """Return the seconds for which nothing may change."""
         settings = self._settings
         if any(map(self._is_in_transit, tasks)):
-            return TRANSIT_PATIENCE
+            return TRANSIT_TIMEOUT
         if status.state in {"updating", "rollback_started"}:
             lacks_node = any(task.state == "pending" for task in tasks)
-            return settings.delay + settings.monitor if lacks_node else PATIENCE
+            return settings.delay + settings.monitor if lacks_node else CHANGE_TIMEOUT
         newest = {task.slot: task for task in tasks}.values()
         waiting = [task for task in newest if task.has_ended or task.state == "ready"]
         retries = settings.restart != "none" and not settings.max_attempts
         if retries and self._is_repaired and any(t.version == status.version for t in waiting):
-            return PATIENCE  # the restart delay may have grown
+            return CHANGE_TIMEOUT  # the restart delay may have grown
         return 2 * settings.restart_delay + settings.delay if waiting else 0
 
     def _is_in_transit(self, task: Task) -> bool:

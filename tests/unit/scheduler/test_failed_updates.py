@@ -9,7 +9,7 @@ from support.managers.scheduling.services import constrained, scaled
 
 from manager.cluster.service_status import is_up_to_date
 from manager.cluster.services import roll_back_service
-from manager.scheduler.old_version import MAX_ERROR_LENGTH, PATIENCE
+from manager.scheduler.old_version import MAX_ERROR_LENGTH, PROGRESS_TIMEOUT
 from swarm.errors import PreconditionError
 from swarm.model import NodeAvailability, TaskState
 from swarm.util.durations import SECOND
@@ -182,7 +182,7 @@ def test_a_command_waits_for_a_slow_second_attempt(world):
     deploy(world, world.spec("web"))
     world.agents.cut_off.add("n2")  # It reports nothing, as during a long pull.
     deploy(world, world.spec("web", behaviour="only on n2", action="continue"))
-    assert not wait(world, 2 * PATIENCE // SECOND)
+    assert not wait(world, 2 * PROGRESS_TIMEOUT // SECOND)
     world.agents.reconnect("n2")
     assert wait(world)
 
@@ -195,7 +195,7 @@ def test_a_command_fails_if_no_node_takes_the_new_task(world, mode, gpus, cause)
     deploy(world, world.spec("web", mode))
     world.set_availability("n3", NodeAvailability.PAUSE)
     world.update("web", lambda _: world.spec("web", mode, gpus=gpus))
-    assert not wait(world, PATIENCE // SECOND - 1)
+    assert not wait(world, PROGRESS_TIMEOUT // SECOND - 1)
     with pytest.raises(PreconditionError, match=f"old version still runs in 1 task: .*{cause}"):
         wait(world, 10)
     assert cause in message(world)
