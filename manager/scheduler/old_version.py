@@ -22,17 +22,14 @@ from manager.scheduler.updates import Update
 from manager.store import View, name_of
 from swarm.compat_messages import describe_old_version
 from swarm.model import NodeAvailability, Service, Task, TaskState
-from swarm.reports.rollout import OldVersion, WaitCause
+from swarm.reports.rollout import OldVersion
 from swarm.util.durations import SECOND
 
 PROGRESS_TIMEOUT: Final = 45 * SECOND
-"""How long an update may make no progress before it counts as stuck, in nanoseconds.
-
-With the default restart delay, that is enough for four nodes to reject a task.
-"""
+"""How long new tasks may keep failing before their update counts as stuck, in nanoseconds."""
 
 AWAITED_ATTEMPTS: Final = 4
-"""Number of a slot's attempts that may take any time to pull their image and become healthy."""
+"""Number of a slot's attempts that are awaited, however long their delays and starts take."""
 
 MAX_ERROR_LENGTH: Final = 300
 """Characters of a task's error that the cause quotes."""
@@ -46,12 +43,9 @@ def find_old_version(view: View, service: Service, survey: Survey, now: int) -> 
     slots = [slot for slot in (*survey.wanted, *survey.frozen) if _serves_old(view, service, slot)]
     if not slots:
         return None
-    cause = "" if update.is_active else _failure(service, survey.wanted, update)
-    awaits_node = False
-    if not cause and survey.obstacle is not None:
-        cause = survey.obstacle.text
-        awaits_node = survey.obstacle.cause is WaitCause.NODE  # It returns, or is declared down.
-    cause = cause or _skipped_node(view, service, survey.frozen)
+    failure = "" if update.is_active else _failure(service, survey.wanted, update)
+    obstacle = survey.obstacle.text if survey.obstacle else ""
+    cause = failure or obstacle or _skipped_node(view, service, survey.frozen)
     if not cause:
         return None
     deadline = _last_progress(service, survey.wanted) + update.config.delay + PROGRESS_TIMEOUT
@@ -59,7 +53,8 @@ def find_old_version(view: View, service: Service, survey: Survey, now: int) -> 
     return OldVersion(
         tasks=len(slots),
         text=f"{describe_old_version(len(slots))}: {cause}",
-        is_stuck=now > deadline and not (awaits_node or is_trying),
+        # Scripts rely on a command that outlasts any wait for a node or for another replica.
+        is_stuck=bool(failure) and now > deadline and not is_trying,
     )
 
 
@@ -123,9 +118,12 @@ def _last_progress(service: Service, slots: Sequence[Slot]) -> int:
 
 
 def _is_trying(slot: Slot, now: int) -> bool:
-    """Return whether one of a slot's first attempts is being prepared or started."""
-    if slot.state.restarts >= AWAITED_ATTEMPTS or (slot.state.start_at or 0) > now:
+    """Return whether one of a slot's first attempts is under way, or follows after a delay."""
+    failed_attempts = slot.state.restarts + slot.is_backing_off
+    if failed_attempts >= AWAITED_ATTEMPTS:
         return False
+    if slot.is_backing_off or (slot.state.start_at or 0) > now:
+        return True
     if slot.new is not None:
         return bool(slot.new.node_id)
     head = slot.head

@@ -187,18 +187,32 @@ def test_a_command_waits_for_a_slow_second_attempt(world):
     assert wait(world)
 
 
+@pytest.mark.parametrize("behaviour", ["rejected", "aborts"])
+def test_a_command_waits_for_four_attempts_despite_a_long_restart_delay(world, behaviour):
+    deploy(world, world.spec("web"))
+    settings = {"action": "continue", "start_first": True, "delay": 60}
+    deploy(world, world.spec("web", behaviour=behaviour, **settings))
+    world.run(170)
+    assert not wait(world, 1)
+    with pytest.raises(PreconditionError, match="makes no progress; an old version"):
+        wait(world, 30)
+
+
 @pytest.mark.parametrize(
-    ("mode", "gpus", "cause"),
-    [("replicated", 2, "insufficient resources"), ("global", 0, "node n3 is paused")],
+    ("mode", "cause"), [("replicated", "no suitable node"), ("global", "node n1 is paused")]
 )
-def test_a_command_fails_if_no_node_takes_the_new_task(world, mode, gpus, cause):
+def test_a_command_waits_until_a_node_takes_the_new_task(world, mode, cause):
     deploy(world, world.spec("web", mode))
-    world.set_availability("n3", NodeAvailability.PAUSE)
-    world.update("web", lambda _: world.spec("web", mode, gpus=gpus))
-    assert not wait(world, PROGRESS_TIMEOUT // SECOND - 1)
-    with pytest.raises(PreconditionError, match=f"old version still runs in 1 task: .*{cause}"):
-        wait(world, 10)
+    for node in world.store.view.nodes:
+        world.set_availability(node.id, NodeAvailability.PAUSE)
+    world.update("web", lambda _: world.spec("web", mode))
+    world.run(2 * PROGRESS_TIMEOUT // SECOND)
+    assert not wait(world, 1)
+    assert cause in reported(world).old_version.text
     assert cause in message(world)
+    for node in world.store.view.nodes:
+        world.set_availability(node.id, NodeAvailability.ACTIVE)
+    assert wait(world)
 
 
 def test_an_update_that_advances_names_no_old_version(world):
