@@ -67,6 +67,8 @@ def task(state, number=0, version=1, desired="running"):
         (NO_IMAGE, seen([0], message=OLD), seen([]), "hides an old version"),
         (SOUND, seen([0, 0], version=0), seen([1, 1]), "rolled back"),
         (JOB, seen([], runs=[1]), seen([], runs=[1, 1]), "less often"),
+        (JOB, seen([], runs=[0, 0]), seen([], runs=[1, 1, 1]), "spec's version runs less often"),
+        (NO_IMAGE, seen([], command="is refused"), seen([], command="hangs"), "is refused"),
         (JOB, seen([], runs=[1, 1, 1]), seen([], runs=[1, 1]), "too often"),
         (SOUND, seen([1, 1], command="hangs"), seen([1, 1]), "not report a success"),
         (SOUND, seen([1, 1], command="fails"), seen([1, 1]), "not report a success"),

@@ -46,6 +46,7 @@ class Comparison:
     def is_deployed(self, seen: Observation) -> bool:
         """Return whether the spec's version, and no other, serves or has run in every slot."""
         if seen.replicas is None and not self.wanted(seen):
+            # A documented loss: this success is kept for scripts, although Docker reports none.
             return not seen.serving and WITHOUT_TASK in seen.message
         return (seen.runs if self.is_job else seen.serving) == [seen.version] * self.wanted(seen)
 
@@ -56,6 +57,7 @@ class Comparison:
         new, new_on_docker = (seen.serving.count(ours.version) for seen in (ours, docker))
         old = len(ours.serving) - new
         runs, runs_on_docker = len(ours.runs), len(docker.runs)
+        new_runs, new_runs_on_docker = (seen.runs.count(ours.version) for seen in (ours, docker))
         succeeds, succeeds_on_docker = (seen.command == "succeeds" for seen in (ours, docker))
         release = self.step.version
         is_undone = release and docker.version == release.number and ours.version != release.number
@@ -66,6 +68,9 @@ class Comparison:
             "fewer tasks serve the spec's version": new < min(new_on_docker, wanted),
             "a release that works is rolled back": is_undone and self.is_deployed(docker),
             "the job runs less often": self.is_job and runs < min(runs_on_docker, wanted),
+            "the spec's version runs less often": (
+                self.is_job and new_runs < min(new_runs_on_docker, wanted)
+            ),
             "the job runs too often": self.is_job and runs > max(runs_on_docker, wanted),
             "the update's message hides an old version": (
                 old and ours.serving != docker.serving and not self.reports_old_version
@@ -77,6 +82,7 @@ class Comparison:
                 succeeds and not succeeds_on_docker and not self.is_deployed(ours)
             ),
             "the command hangs": ours.command == "hangs" and docker.command == "fails",
+            "the command is refused": ours.command == "is refused" != docker.command,
         }
         return next((harm for harm, is_found in harms.items() if is_found), "")
 
