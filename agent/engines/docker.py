@@ -342,7 +342,7 @@ class Docker(Adapter):
 
         return await self._get("/containers/json", read, filters={"id": [container_id]})
 
-    async def _stopped(self, network: str = "") -> list[Any]:
+    async def stopped_containers(self, network: str = "") -> list[Any]:
         """Inspect all stopped standalone containers, optionally only those on ``network``."""
 
         def read_ids(listing: Any) -> list[str]:
@@ -364,32 +364,16 @@ class Docker(Adapter):
                 containers.append(await self._get(f"/containers/{container_id}/json", dict))
         return containers
 
-    async def missed_restarts(self, errors: re.Pattern[str]) -> list[str]:
-        """Return the IDs of the containers that stay stopped in spite of their restart policy.
+    async def startup(self) -> tuple[float, float]:
+        """Return a period in which dockerd was starting, and served no requests yet.
 
-        Either their start has failed with one of ``errors``, or a starting dockerd stopped them.
+        It is empty if unknown, or if dockerd has restored running containers.
         """
-        missed = []
-        for container in await self._stopped():
-            state = container["State"]
-            policy = container["HostConfig"]["RestartPolicy"]["Name"]
-            if state["Status"] != "exited" or policy in {"", "no"}:
-                continue
-            seems_manual = policy == "unless-stopped" and not state["Error"]
-            if errors.search(state["Error"]) or (
-                seems_manual and await self._was_starting(state["FinishedAt"])
-            ):
-                missed.append(container["Id"])
-        return missed
-
-    async def _was_starting(self, timestamp: str) -> bool:
-        """Return whether dockerd was starting at that time, and so served no requests yet."""
-        moment = datetime.fromisoformat(timestamp).timestamp()
         try:
             ready_at = await self._get("/networks/bridge", _created)
-            return await self._read_process(process.launched_at) < moment < ready_at
+            return await self._read_process(process.launched_at), ready_at
         except (EngineError, HostError):  # there is no such network, or dockerd is not visible
-            return False
+            return 0.0, 0.0
 
     async def start(self, container_id: str) -> None:
         path = f"/containers/{container_id}/start"
@@ -446,7 +430,7 @@ class Docker(Adapter):
 
         They still refer to that one, for example after a prune, and would fail to start.
         """
-        containers = await self._stopped(original_name(name))
+        containers = await self.stopped_containers(original_name(name))
         if not containers:
             return
         existing = {network.name: network.id for network in await self.networks()}

@@ -13,8 +13,10 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
@@ -34,6 +36,15 @@ The first may fail while the managers still hold a container's static address.
 
 FIRST_PAUSE: Final = 1.0
 """Delay before the first restart attempt, in seconds. It lets the engine record the failure."""
+
+MAX_DOWNTIME: Final = 3600.0
+"""For how many seconds a container that a starting dockerd has stopped may still be restarted.
+
+After that, its owner may rely on its staying stopped.
+"""
+
+_VANISHED: Final = 255
+"""The exit code that a starting dockerd records for a container whose process is gone."""
 
 _OUR_FAILURE: Final = re.compile(rf'{NAME}: |/{NAME}\.sock|"{NAME}"')
 """Matches the driver's refusals, and Docker's own errors for a driver that does not answer."""
@@ -62,11 +73,42 @@ async def after_outages(
 async def restart_failed(docker: Docker) -> bool:
     """Start the containers that Docker has given up on. Return whether all have started."""
     try:
-        missed = await docker.missed_restarts(_OUR_FAILURE)
+        stopped = await docker.stopped_containers()
+        if not stopped:
+            return True
+        startup = await docker.startup()
     except SwarmError as error:
         log.debug("containers.unknown", reason=str(error))
         return False
-    return all(await asyncio.gather(*(_start(docker, name) for name in missed)))
+    now = time.time()
+    booted_at = now - time.clock_gettime(time.CLOCK_BOOTTIME)
+    due = [own["Id"] for own in stopped if is_due(own, startup, booted_at=booted_at, now=now)]
+    return all(await asyncio.gather(*(_start(docker, container_id) for container_id in due)))
+
+
+def is_due(
+    container: Mapping[str, Any], startup: tuple[float, float], *, booted_at: float, now: float
+) -> bool:
+    """Return whether a stopped container should run. See also :meth:`Docker.startup`."""
+    state = container["State"]
+    policy = container["HostConfig"]["RestartPolicy"]["Name"]
+    if state["Status"] != "exited" or policy in {"", "no"}:
+        return False
+    if _OUR_FAILURE.search(state["Error"]):
+        return True
+    if state["Error"]:
+        # A sidecar fails to start until the owner of its network namespace runs again.
+        if not container["HostConfig"]["NetworkMode"].startswith("container:"):
+            return False
+    elif policy != "unless-stopped":
+        return False
+    started_at = datetime.fromisoformat(state["StartedAt"]).timestamp()
+    finished_at = datetime.fromisoformat(state["FinishedAt"]).timestamp()
+    if state["ExitCode"] == _VANISHED and started_at < booted_at:
+        return False  # The host went down while a user was stopping it.
+    launched_at, ready_at = startup
+    # If the clock was set while dockerd started, that period seems to begin before the boot.
+    return max(launched_at, booted_at, now - MAX_DOWNTIME) < finished_at < ready_at
 
 
 async def _start(docker: Docker, container_id: str) -> bool:
