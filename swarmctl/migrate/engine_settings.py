@@ -88,10 +88,11 @@ def judge_settings(info: Mapping[str, Any], proc: Path) -> Iterator[Finding]:
         problem = f"overlay networks will not get the option {key} from default-network-opts"
         advice = f"create those that need it again, with --opt {key}={value}"
         if key == ENCRYPTED_OPTION and info["Swarm"].get("Nodes") != 1:
-            # This node would send plain text, which the others drop.
-            advice += "; then remove that default on all nodes, and restart Docker there"
-            yield node.error(Code.ENGINE_SETTING, problem, advice)
-        elif is_overlay_option(key):
+            problem += (
+                ". On networks that were created without it, including ingress, this node will"
+                " send unencrypted traffic, which the nodes on Docker drop"
+            )
+        if is_overlay_option(key):
             yield node.warning(Code.ENGINE_SETTING, problem, advice)
 
 

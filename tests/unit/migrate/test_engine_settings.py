@@ -72,12 +72,6 @@ def test_hidden_pools_are_read_from_the_configuration(dockerd, settings):
         ("", 1, ["opa"], ["warning api-access"]),
         ({"metrics-addr": "127.0.0.1:9323"}, 1, None, ["warning engine-setting"]),
         ("--default-network-opt overlay=encrypted=true", 1, None, ["warning engine-setting"]),
-        (
-            {"default-network-opts": {"overlay": {"encrypted": ""}}},
-            2,
-            None,
-            ["error engine-setting"],
-        ),
     ],
 )
 def test_settings_that_stop_applying_are_announced(dockerd, settings, nodes, plugins, expected):
@@ -88,6 +82,14 @@ def test_settings_that_stop_applying_are_announced(dockerd, settings, nodes, plu
     }
     findings = judge_settings(info, dockerd(settings))
     assert [f"{finding['Severity']} {finding['Code']}" for finding in findings] == expected
+
+
+@pytest.mark.parametrize("swarm", [{"NodeID": "manager", "Nodes": 2}, {"NodeID": "worker"}])
+def test_encryption_by_default_is_announced_but_not_refused(dockerd, swarm):
+    proc = dockerd({"default-network-opts": {"overlay": {"encrypted": ""}}})
+    (finding,) = judge_settings({"Name": "h1", "Swarm": swarm, "Plugins": {}}, proc)
+    assert finding["Severity"] == "warning"
+    assert "unencrypted traffic" in finding["Problem"]
 
 
 def test_a_socket_that_is_open_to_all_is_announced(tmp_path):
