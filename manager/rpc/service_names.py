@@ -5,14 +5,26 @@ This lets a name resolve even while its service has no tasks.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable, Mapping
+import asyncio
+from collections.abc import AsyncGenerator, Container, Iterable, Mapping
+from typing import Final
 
+from manager.cluster.tasks import ended_by_itself, is_active
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient
+from manager.scheduler.restarts import after_restart
 from manager.store import TableId, View
 from swarm.api.overswarm.v1 import networks_pb2 as pb
 from swarm.errors import StaleError, UnavailableError
-from swarm.model import Network, Service, ServiceSpec
+from swarm.model import Network, Service, ServiceSpec, TaskState
+from swarm.scheduler.constraints import satisfies
+from swarm.specs import restart_policy_of
+
+RECHECK_SECONDS: Final = 5.0
+"""How often a stream looks for stopped services. Watching tasks would wake it for every commit."""
+
+REUSE_SECONDS: Final = 1.0
+"""How long the streams share one search for stopped services while the store changes."""
 
 
 class ServiceNames:
@@ -20,6 +32,9 @@ class ServiceNames:
 
     def __init__(self, client: StoreClient) -> None:
         self._client = client
+        self._stopped: set[str] = set()
+        self._searched_index = -1
+        self._reuse_until = 0.0
 
     async def WatchServiceNames(
         self, request: pb.WatchServiceNamesRequest, caller: Caller
@@ -33,23 +48,71 @@ class ServiceNames:
             for assigned in task.networks:
                 if assigned.network.id in wanted:
                     networks[assigned.network.id] = assigned.network
-        yield pb.WatchServiceNamesResponse(services=_current_names(view, networks))
-        try:
-            async for commit in watch:
-                changed: list[pb.ServiceName] = []
+        clock = asyncio.get_running_loop().time
+        stopped = self._stopped_services(clock())
+        recheck_at = clock() + RECHECK_SECONDS
+        yield pb.WatchServiceNamesResponse(services=_current_names(view, networks, stopped))
+        while True:
+            changed: list[pb.ServiceName] = []
+            try:
+                async with asyncio.timeout_at(recheck_at):
+                    commit = await anext(watch)
+            except StaleError as error:
+                raise UnavailableError("too many changes at once: watch again") from error
+            except TimeoutError:
+                recheck_at = clock() + RECHECK_SECONDS
+                before, stopped = stopped, self._stopped_services(clock())
+                for service_id in sorted(before ^ stopped):
+                    service = self._client.store.view.services.get(service_id)
+                    changed.extend(_changed_names(None, service, networks, stopped))
+            else:
                 for change in commit.changes:
                     if isinstance(change.item, Service):
-                        changed.extend(_changed_names(change.old, change.new, networks))
-                if changed:
-                    yield pb.WatchServiceNamesResponse(services=changed)
-        except StaleError as error:
-            raise UnavailableError("too many changes at once: watch again") from error
+                        changed.extend(_changed_names(change.old, change.new, networks, stopped))
+            if changed:
+                yield pb.WatchServiceNamesResponse(services=changed)
+
+    def _stopped_services(self, now: float) -> set[str]:
+        """Return the IDs of the services for which :func:`stays_stopped` holds."""
+        store = self._client.store
+        if store.index != self._searched_index and now >= self._reuse_until:
+            self._searched_index, self._reuse_until = store.index, now + REUSE_SECONDS
+            view = store.view
+            self._stopped = {each.id for each in view.services if stays_stopped(view, each)}
+        return self._stopped
 
 
-def service_name(service: Service, network: Network) -> pb.ServiceName:
+def stays_stopped(view: View, service: Service) -> bool:
+    """Return whether a service gets no further task unless a user intervenes.
+
+    Either its restart policy replaces none of its tasks, or it is global and no node meets its
+    constraints. Nodes that are down or drained count too, because the service returns with them.
+    """
+    spec = service.spec
+    if spec.global_ is not None and not any(
+        satisfies(spec.task.placement, node) for node in view.nodes
+    ):
+        return True
+    policy = restart_policy_of(spec.task)
+    if policy.after_success and not policy.max_attempts:
+        return False
+    has_slots = False
+    for task in view.tasks.by_service(service.id):
+        if is_active(task):
+            return False
+        state = task.slot_state  # Only a slot's last task has one.
+        if state is not None and task.desired_state < TaskState.REMOVE:
+            if state.vacated or not ended_by_itself(task) or after_restart(task, state, now=0):
+                return False
+            has_slots = True
+    return has_slots
+
+
+def service_name(service: Service, network: Network, stopped: Container[str]) -> pb.ServiceName:
     """Return a service's name, aliases and virtual addresses on a network.
 
-    The message is empty if the service is not on that network.
+    The message is empty if the service is not on that network. ``stopped`` has the IDs of the
+    services that stay stopped.
     """
     targets = {network.id, network.spec.annotations.name}
     configs = service.spec.task.networks or service.spec.networks
@@ -61,7 +124,7 @@ def service_name(service: Service, network: Network) -> pb.ServiceName:
         network_id=network.id,
         service_id=service.id,
         name=service.spec.annotations.name,
-        idle=_may_be_idle(service.spec),
+        idle=_may_be_idle(service.spec) or service.id in stopped,
     )
     for config in configs:
         if config.target in targets:
@@ -80,20 +143,23 @@ def _may_be_idle(spec: ServiceSpec) -> bool:
     return spec.replicated_job is not None or spec.global_job is not None
 
 
-def _current_names(view: View, networks: Mapping[str, Network]) -> Iterable[pb.ServiceName]:
+def _current_names(
+    view: View, networks: Mapping[str, Network], stopped: Container[str]
+) -> Iterable[pb.ServiceName]:
     for network in networks.values():
         for service in view.services.by_network(network):
-            name = service_name(service, network)
+            name = service_name(service, network, stopped)
             if name.service_id:
                 yield name
 
 
 def _changed_names(
-    old: object, new: object, networks: Mapping[str, Network]
+    old: object, new: object, networks: Mapping[str, Network], stopped: Container[str]
 ) -> Iterable[pb.ServiceName]:
+    absent = pb.ServiceName()
     for network in networks.values():
-        before = service_name(old, network) if isinstance(old, Service) else pb.ServiceName()
-        after = service_name(new, network) if isinstance(new, Service) else pb.ServiceName()
+        before = service_name(old, network, stopped) if isinstance(old, Service) else absent
+        after = service_name(new, network, stopped) if isinstance(new, Service) else absent
         if after.service_id:
             if after != before:
                 yield after

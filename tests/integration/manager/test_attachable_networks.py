@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from manager.rpc import network_confirmations
+from manager.rpc import network_confirmations, service_names
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
 
@@ -82,6 +82,35 @@ async def test_a_worker_learns_the_services_on_its_own_networks(swarm: Any) -> N
     assert await names() == [("", [], [])]
     await create("peers", blue.id, round_robin=True)
     assert await names() == [("peers", ["peers-alias"], [])]
+    stream.cancel()
+
+
+async def test_a_worker_learns_that_a_service_stays_stopped(swarm, monkeypatch):
+    monkeypatch.setattr(service_names, "RECHECK_SECONDS", 0.01)
+    monkeypatch.setattr(service_names, "REUSE_SECONDS", 0)
+    blue = await swarm.network("blue")
+    engine = await swarm.worker()
+    await engine.register()
+    await engine.attach("blue")
+    request = networks_pb2.WatchServiceNamesRequest(network_ids=[blue.id])
+    stream = networks_pb2_grpc.ServiceNamesStub(engine.conn).WatchServiceNames(request)
+    await stream.read()
+
+    async def becomes(*, idle):
+        async with asyncio.timeout(30):
+            while [each.idle for each in (await stream.read()).services] != [idle]:
+                pass
+
+    create = control_pb2.CreateServiceRequest()
+    create.spec.annotations.name = "db"
+    create.spec.task.container.image = "nginx"
+    create.spec.task.networks.add(target=blue.id)
+    create.spec.task.placement.constraints.append("node.hostname==w2")
+    getattr(create.spec, "global").SetInParent()
+    await swarm.control.CreateService(create)
+    await becomes(idle=True)
+    await (await swarm.worker("w2")).register()
+    await becomes(idle=False)
     stream.cancel()
 
 
