@@ -308,7 +308,8 @@ class NameTable:
     def may_be_public(self, networks: Sequence[str], name: str, links: Links = NO_LINKS) -> bool:
         """Return whether a name of the cluster may exist outside too, as ``shop.example`` may.
 
-        ``NAME.NETWORK`` does not count as such a name.
+        ``NAME.NETWORK`` counts only if the network is named like a domain, and NAME is not that of
+        a slot or of tasks.
         """
         name = fold(name)
         if labels := _PORT_LABELS.fullmatch(name):
@@ -317,7 +318,8 @@ class NameTable:
             return False
         for network, label in self._candidates(networks, name):
             if label != name:
-                return False
+                _, dot, top_level = network.domain.rpartition(".")
+                return bool(dot) and top_level.isalpha() and not _names_tasks(label)
             if name in network.known or (network.id, name) in links or network.find(name):
                 break
         return True
@@ -414,6 +416,11 @@ def _port_of(record: NameRecord, name: str, protocol: str) -> int | None:
         if port_name == name and port_protocol == protocol:
             return number
     return None
+
+
+def _names_tasks(name: str) -> bool:
+    """Return whether a name has the form of ``tasks.NAME``, a slot's name or a task's name."""
+    return name.startswith(TASKS_PREFIX) or bool(_TASK_SUFFIX.fullmatch(name.rpartition(".")[2]))
 
 
 def is_label(name: str) -> bool:

@@ -12,7 +12,7 @@ import dns.rcode
 import pytest
 
 from agent.dns import messages
-from agent.dns.answers import answer
+from agent.dns.answers import Precedence, answer
 from agent.dns.names import NameTable
 from agent.dns.records import name_record
 from agent.gossip.records import EndpointRecord, decode_endpoint_untrusted
@@ -124,6 +124,30 @@ def test_other_names_with_underscores_are_forwarded(table):
     assert values(table, "_pg._tcp.db") == []
     for name in ("_pg._udp.db", "_65536._tcp.db", "_ldap._tcp.example.org"):
         assert ask(table, name, "SRV") is None
+
+
+@pytest.mark.parametrize(
+    ("network", "name", "kind", "precedence"),
+    [
+        ("shop.example", "db", "TXT", Precedence.WITHOUT_UPSTREAM),
+        ("shop.example", "idle", "A", Precedence.AFTER_UPSTREAM),
+        ("shop.example", "db", "A", None),
+        ("shop.example", "db.2", "A", None),
+        ("shop.example", "tasks.db", "TXT", None),
+        ("shop.example_default", "db", "TXT", None),
+        ("blue", "db", "TXT", None),
+    ],
+)
+def test_a_network_named_like_a_domain_hides_no_records(table, network, name, kind, precedence):
+    table.set_network("n", network)
+    add(table, 1, 11)
+    idle = ServiceName(
+        network_id="n", service_id="i", name="idle", virtual_ips=["10.0.0.99"], idle=True
+    )
+    service_names.put(table, idle)
+    wire = dns.message.make_query(f"{name}.{network}", kind).to_wire()
+    local = answer(messages.parse_query_untrusted(wire), table, ("n",), Random(1), 4096)
+    assert local.precedence is precedence
 
 
 def test_only_missing_answers_truncate_an_srv_reply(table):
