@@ -40,12 +40,14 @@ class _Records:
         self.swarm_ids: dict[str, str] = {}
         self._directory = directory
         self._is_loaded = False
+        self._loading = asyncio.Lock()
 
     async def load(self) -> None:
         """Read the files, unless that has been done."""
-        if not self._is_loaded:
-            self.swarm_ids = await on_disk(self._read)
-            self._is_loaded = True
+        async with self._loading:
+            if not self._is_loaded:
+                self.swarm_ids = await on_disk(self._read)
+                self._is_loaded = True
 
     def _read(self) -> dict[str, str]:
         swarm_ids = {}
@@ -104,6 +106,10 @@ class EngineNetworks:
         self._lock = asyncio.Lock()
         self._listings = 0  # The number of list requests that provide() has started.
         self._listed: Sequence[EngineNetwork] | None = None  # None after we change a network.
+
+    async def load(self) -> None:
+        """Wait until the records have been read. This does not contact the engine."""
+        await self._records.load()
 
     async def run(self, in_use: Callable[[], Collection[str]]) -> None:
         """Keep the engine's networks up to date until cancelled.

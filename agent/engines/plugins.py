@@ -77,6 +77,7 @@ class Plugins:
         self.engine = engine
         self.subnets = SharedSubnets()
         self._gate = NetworksGate(problem)
+        self._has_docker = False
         self._docker: Watched[DockerPlugin | None] = Watched(None)
         self._attachable: Watched[tuple[Network, ...] | None] = Watched(None)
         self._cni: CniService | None = None
@@ -111,6 +112,7 @@ class Plugins:
                 path = None
                 break
             await next_poll(ENGINE_PAUSE)
+        self._has_docker = True
         service = await asyncio.to_thread(importlib.import_module, "agent.engines.docker_plugin")
         docker = await self.engine.docker(path or self.engine.chosen or DOCKER)
         driver = service.DockerPlugin(
@@ -118,6 +120,12 @@ class Plugins:
         )
         self._docker.set(driver)
         await driver.run()
+
+    async def driver_loaded(self) -> None:
+        """Wait until Docker's network driver has read its files, if this host has Docker."""
+        if self._has_docker:
+            docker = await self._wait_for_docker()
+            await docker.networks.load()
 
     async def connect(self, networks: Networks, session: Session, dataplane: Dataplane) -> None:
         """Offer a node's networks to the engines until cancelled."""

@@ -428,6 +428,8 @@ class RunningMember:
             async with asyncio.TaskGroup() as group:
                 networks, dataplane = await self._start_networks(group)
                 self._networks.set_running(networks)
+                loaded = self._plugins.driver_loaded
+                group.create_task(self._networks.finish_start("Docker's network driver", loaded))
                 try:
                     await self._run_gossip(networks, dataplane)
                 finally:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from agent.dataplane.stall_watch import StallWatch
 from agent.networks.networks import Networks
@@ -50,6 +50,13 @@ class CurrentNetworks:
         self.failure = ""
         self._stop_timing()
 
+    async def finish_start(self, step: str, wait: Callable[[], Awaitable[None]]) -> None:
+        """Time a last step that only new containers need, while the networks already run."""
+        self.waiting_for(step)
+        await wait()
+        if self.running:  # Otherwise, the next start is being timed.
+            self._stop_timing()
+
     def set_stopped(self) -> None:
         self.running = None
         self._stop_timing()
@@ -70,7 +77,7 @@ class CurrentNetworks:
     @property
     def is_stalled(self) -> bool:
         """Whether the start or the data plane is stalled, so that no task can be connected."""
-        return self.running.is_stalled if self.running else bool(self._watch.stalled_seconds)
+        return bool(self._watch.stalled_seconds or (self.running and self.running.is_stalled))
 
     @property
     def _is_troubled(self) -> bool:

@@ -69,7 +69,7 @@ def test_a_daemon_whose_networks_cannot_start_lets_its_tasks_move(course):
 
 @pytest.mark.long
 def test_tasks_move_whichever_step_of_a_start_hangs():
-    seeds.run(partial(scenario.simulate, course=start_faults.start_hangs), range(15))
+    seeds.run(partial(scenario.simulate, course=start_faults.start_hangs), range(17))
 
 
 @pytest.mark.long
@@ -158,7 +158,7 @@ _FAULTS_OF_0_7 = [
 """A course, the rule that it breaks, and the first seed to try."""
 _FAULTS_OF_0_8 = [
     (service_changes.scaling_down_without_daemon, rules.DEAD_BACKEND, 0),
-    (start_faults.start_hangs, rules.HIDDEN_EXIT, 11),  # reading the firewall
+    (start_faults.start_hangs, rules.HIDDEN_EXIT, 12),  # reading the firewall
 ]
 
 

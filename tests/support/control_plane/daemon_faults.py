@@ -113,7 +113,7 @@ def node_is_drained_while_networks_cannot_start(world):
     repair_kernel(world, host)
 
 
-def require_drain(world, host):
+def require_drain(world, host, seconds=rules.REPLACEMENT):
     """Drain a node until its tasks have moved."""
     modes = (service.spec.replicated for service in world.view.services)
     replicas = sum(mode.replicas for mode in modes if mode)
@@ -124,7 +124,7 @@ def require_drain(world, host):
         slotted = [task for agent in world.agents for task in agent.serving() if task.slot]
         return not host.agent.serving() and len(slotted) == replicas
 
-    world.require_within(rules.REPLACEMENT, have_moved, rules.ENDLESS_WAIT, step=0.5)
+    world.require_within(seconds, have_moved, rules.ENDLESS_WAIT, step=0.5)
     world.set_availability(host.name, NodeAvailability.ACTIVE)
 
 

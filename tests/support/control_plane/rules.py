@@ -31,6 +31,8 @@ EXIT_AT_START = 25
 """The same, if the daemon has just started and its networks cannot."""
 REPLACEMENT = 30
 """From then until every replica runs, including those that were to start on that node."""
+WITHOUT_DRIVER = 45
+"""How much later an exit is known while dockerd keeps calling a driver that does not listen."""
 RETRY = 35
 """From the repair of a kernel until a daemon whose networks kept failing has started them."""
 STOP = 35

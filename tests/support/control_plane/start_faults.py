@@ -8,12 +8,6 @@ from agent.linux import privileges
 from support.control_plane import daemon_faults as faults
 from support.control_plane import rules
 
-_NOT_AWAITED = {"_Records._read", "import_module"}
-"""The reads with which Docker's network driver loads. The start goes on without them.
-
-Containers wait for them, like everything that needs a hanging disk.
-"""
-
 
 def can_rewrite_headers():
     return True
@@ -41,11 +35,11 @@ def start_hangs(world):
     host.blocking.hang(step)
     agent.start()
     world.run(2)
-    faults.require_replacements(
-        world, host, rules.EXIT_AT_START if agent.has_session else rules.LEASE
-    )
+    delay = rules.WITHOUT_DRIVER if step == "import_module" else 0
+    seconds = rules.EXIT_AT_START if agent.has_session else rules.LEASE
+    faults.require_replacements(world, host, seconds + delay)
     if world.rng.random() < 0.5:
-        faults.require_drain(world, host)
+        faults.require_drain(world, host, rules.REPLACEMENT + delay)
     host.blocking.heal()
     world.require_within(rules.RETRY, lambda: agent.is_gossiping, rules.ENDLESS_WAIT)
     agent.options = options
@@ -57,7 +51,7 @@ def _steps_of_start(world, host):
     host.blocking.called.clear()
     host.agent.start()
     world.require_within(5, lambda: host.agent.is_gossiping, step=0.001)
-    steps = sorted(host.blocking.called - _NOT_AWAITED)
+    steps = sorted(host.blocking.called)
     world.run(2)
     return steps
 

@@ -32,3 +32,14 @@ async def test_a_stall_names_its_step_and_lasts_until_the_networks_run():
     networks.set_running(SimpleNamespace(is_stalled=False))
     assert not networks.is_stalled
     assert not networks.stalled_start
+
+
+async def test_a_last_step_can_stall_although_the_networks_run():
+    networks, loaded = CurrentNetworks(SimpleNamespace(is_stalled=False)), asyncio.Event()
+    step = asyncio.create_task(networks.finish_start("the driver", loaded.wait))
+    await asyncio.sleep(DATAPLANE_TIMEOUT + 2)
+    assert networks.is_stalled
+    assert "wait for the driver" in networks.stalled_start
+    loaded.set()
+    await step
+    assert not networks.is_stalled
