@@ -40,6 +40,9 @@ MAX_TASKS: Final = 64
 MAX_ORDER: Final = len(PREFIX) + NONCE_SIZE + MAX_TASKS * _DIGEST_SIZE + _MAC_SIZE
 """Maximum size of an order or a query, in bytes."""
 
+EXITED: Final = "exited while its node had no daemon; the exit code is unknown"
+"""The error of a task whose exit a keeper has reported."""
+
 
 class Answer(NamedTuple):
     """A keeper's answer to an order or a query.

@@ -162,6 +162,9 @@ class TaskContainer(Protocol):
             ContainerRestartedError: a user restarted the container.
         """
 
+    async def check_exit(self) -> None:
+        """Raise ContainerLostError if the observed exit was due to the engine or the host."""
+
     async def guard(self, should_stop: Callable[[], bool]) -> None:
         """Monitor the runtime until cancelled, and raise ContainerLostError if the task is lost.
 

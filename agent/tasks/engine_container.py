@@ -104,7 +104,6 @@ class EngineContainer:
                 self._id = container["Id"]
 
     async def check_exit(self) -> None:
-        """Raise ContainerLostError if the observed exit was due to the engine or the host."""
         observed = self.observed
         if self._finished_at and observed is not None and observed.exit_code is not None:
             finished_at = datetime.fromisoformat(self._finished_at)

@@ -58,6 +58,9 @@ class ProcessContainer:
     async def wait(self) -> None:
         await self._runtime.wait(self._id)
 
+    async def check_exit(self) -> None:
+        """Do nothing, because no engine can have stopped a host command."""
+
     async def stop(self, grace: float, before_signal: Callable[[], None] = lambda: None) -> None:
         before_signal()
         await self._runtime.stop(self._id, grace=grace)

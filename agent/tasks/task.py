@@ -34,6 +34,7 @@ from agent.watched import Changes, Watched, next_poll
 from swarm.compat_messages import split_warnings
 from swarm.contract import ENGINE_WARNING
 from swarm.errors import InvariantError, SwarmError, UnavailableError
+from swarm.keeper_protocol import EXITED
 from swarm.model import PortStatus, PublishMode, Task, TaskState, TaskStatus
 from swarm.settings.stop_grace import stop_grace_of
 from swarm.util.backoff import Backoff
@@ -241,8 +242,8 @@ class ServiceTask:
                 await self._delete_container()
             elif observed is not None and not observed.state.over:
                 await self._stop()
-            elif observed is not None and observed.exit_code == 0 and self._was_given_up:
-                self.report_container()  # A keeper sees an exit, but not its code.
+            elif observed is not None and self.task.status.err == EXITED:
+                await self._report_exit_code()
         except SwarmError as error:
             log.warning("task.leftover", task=self.task.id, reason=str(error))
             await self._stop()
@@ -250,12 +251,12 @@ class ServiceTask:
             await self._disconnect()
         self.is_stray.set(False)
 
-    @property
-    def _was_given_up(self) -> bool:
-        """Whether the task is recorded as shut down, although it never got a stop signal."""
-        status = self.task.status
-        is_lost = status.state is TaskState.SHUTDOWN and bool(status.err)
-        return is_lost and not self._stop_signal.was_sent
+    async def _report_exit_code(self) -> None:
+        """Add the outcome to an exit that a keeper has reported, unless the command was stopped."""
+        if not self._stop_signal.was_sent:
+            with contextlib.suppress(ContainerLostError):
+                await self.container.check_exit()
+                self.report_container()
 
     @property
     def _may_run(self) -> bool:

@@ -11,12 +11,10 @@ from typing import Final
 
 from manager.cluster.tasks import is_active
 from manager.store import View
+from swarm.keeper_protocol import EXITED
 from swarm.model import Task, TaskState, TaskStatus, UpdateState
 from swarm.presence import meaning_of
 from swarm.specs import restart_policy_of
-
-EXITED: Final = "exited while its node had no daemon; the exit code is unknown"
-"""The error of a task whose exit a keeper has reported."""
 
 FINISHED: Final = "finished with exit code 0 while its node had no daemon"
 """The error of such a task if it turns out to have succeeded, after it was shut down."""

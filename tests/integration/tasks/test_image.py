@@ -37,6 +37,7 @@ from agent.tasks.task import ServiceTask
 from agent.tasks.timing import TaskTiming
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import PreconditionError, UnavailableError
+from swarm.keeper_protocol import EXITED
 from swarm.model import Task, TaskSpec, TaskState, TaskStatus, Version
 
 
@@ -692,6 +693,35 @@ async def test_an_exit_code_of_zero_is_no_success_after_a_restart(
         await until(lambda: reports)
         assert reports[0].state is TaskState.SHUTDOWN
         assert reports[0].err == "the container was stopped with its engine or its host"
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "with_engine", "states"),
+    [
+        (EXITED, 0, False, [TaskState.COMPLETE]),
+        (EXITED, 3, False, [TaskState.FAILED]),
+        (EXITED, 0, True, []),
+        (EXITED, 143, True, []),
+        ("the container ended while its engine was down", 3, False, []),
+    ],
+)
+async def test_the_exit_code_that_a_keeper_could_not_see_is_reported(
+    engine, images, error, code, with_engine, states
+):
+    await started(ImageContainer(images, task()))
+    engine.end(code)
+    if with_engine:
+        engine.started_at = datetime.now(UTC)
+    reports = []
+    service_task = ServiceTask(
+        replace(task(), status=TaskStatus(state=TaskState.SHUTDOWN, err=error)),
+        session=SimpleNamespace(report=lambda _, status: reports.append(status)),
+        networks=images.networks,
+        container=ImageContainer(images, task()),
+        timing=TaskTiming(),
+    )
+    await first_of(service_task.run(), until(lambda: not service_task.is_stray.value))
+    assert [report.state for report in reports] == states
 
 
 async def test_a_killed_container_is_not_expected_to_restart(engine, images, monkeypatch):

@@ -13,9 +13,9 @@ from manager.cluster.nodes import remove_node
 from manager.cluster.restore import mark_unseen_nodes
 from manager.cluster.service_status import count_tasks, desired_state_for_clients
 from manager.cluster.tasks import attach_container, delete_task
-from manager.dispatcher.task_status import EXITED
 from swarm import model
 from swarm.contract import STICKY_LABEL
+from swarm.keeper_protocol import EXITED
 from swarm.model import NodeAvailability, NodeState, TaskState
 from swarm.presence import LiveTasks, Presence, presence_of
 

@@ -3,7 +3,8 @@
 import pytest
 
 from manager.cluster.tasks import has_run
-from manager.dispatcher.task_status import EXITED, FINISHED, after_report
+from manager.dispatcher.task_status import FINISHED, after_report
+from swarm.keeper_protocol import EXITED
 from swarm.model import ContainerStatus, Task, TaskState, TaskStatus
 
 
