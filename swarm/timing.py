@@ -118,7 +118,7 @@ KEEPER_TIMEOUT: Final = 3.0
 EXIT_CONFIRMATION: Final = 2.0
 """How long a task's process must be missing before a keeper reports its exit.
 
-The gap during a ``docker restart`` is no exit.
+This covers the gap in a quick ``docker restart``.
 """
 
 UNLIST_DELAY: Final = 2.0
