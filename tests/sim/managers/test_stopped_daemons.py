@@ -18,6 +18,7 @@ from swarm.contract import STICKY_LABEL
 from swarm.keeper_protocol import EXITED
 from swarm.model import NodeAvailability, NodeState, TaskState
 from swarm.presence import LiveTasks, Presence, presence_of
+from swarm.reports.restore import is_unseen
 
 
 def on(network):
@@ -414,7 +415,10 @@ def test_a_large_cluster_gets_the_list_less_often(healthy, monkeypatch):
 
 def test_restored_managers_send_orders_but_list_nothing(swarm):
     swarm.resign()
+    description = replace(node(swarm).description, engine=model.EngineDescription())
+    swarm.world.call(lambda tx: tx.update(replace(node(swarm), description=description)))
     swarm.world.call(lambda tx: mark_unseen_nodes(tx, "n1"))
+    assert is_unseen(node(swarm))
     swarm.lead()
     seconds_until(swarm.world, lambda: elsewhere(swarm) == 5)
     assert signalled(swarm) == [("web", "TERM")]
