@@ -36,6 +36,12 @@ log = structlog.get_logger(component="tasks")
 CLEANUP_SECONDS: Final = 60.0
 """Interval between searches for stray containers, which also follow each engine outage."""
 
+QUIET_CLEANUP_ROUNDS: Final = 10
+"""While no task ends, only one in so many searches takes place.
+
+Listing its containers is most of the work that an idle node causes in the engine.
+"""
+
 ADOPT_SECONDS: Final = 10.0
 """How long ``service exec`` waits for a newly started agent to receive its assignments."""
 
@@ -67,6 +73,7 @@ class TaskRunner:
         self._runs: set[asyncio.Task[None]] = set()
         self._adopted = Changes()
         self._is_leaving = False
+        self._may_have_strays = False
         self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
@@ -149,6 +156,7 @@ class TaskRunner:
         with contextlib.suppress(ResumeAgainError):
             await known.run()
         del self._tasks[task_id]
+        self._may_have_strays = True
         if task := self._session.task(task_id):  # The task is still assigned to this node.
             self._start(task, has_image=task.spec.container is not None)
 
@@ -190,6 +198,7 @@ class TaskRunner:
         await session.changes.until(lambda: session.has_all_tasks)
         while True:
             seen = engine.value
+            self._may_have_strays = False
             for task, has_image in await self._existing_tasks():
                 is_stray = task.id not in self._tasks and session.task(task.id) is None
                 if is_stray and not self._is_leaving:
@@ -206,7 +215,10 @@ class TaskRunner:
                 continue
             if not seen.problem:  # During an outage, some containers may be unknown.
                 networks.running.clients.keep_tasks(known)
-            await engine.changed(CLEANUP_SECONDS)
+            for _ in range(QUIET_CLEANUP_ROUNDS):
+                await engine.changed(CLEANUP_SECONDS)
+                if self._may_have_strays or engine.value != seen:
+                    break
 
     async def _existing_tasks(self) -> list[tuple[Task, bool]]:
         """Return the tasks that have a container on this host, as (task, has_image) pairs."""
@@ -215,6 +227,7 @@ class TaskRunner:
             tasks += [(task, True) for task in await self._host.found_tasks()]
         except SwarmError as error:
             log.warning("tasks.unknown", reason=str(error))
+            self._may_have_strays = True
         return tasks
 
     def _container(self, task: Task, *, has_image: bool) -> TaskContainer:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import create_autospec
+from unittest.mock import AsyncMock, create_autospec
 
 import pytest
 from google.protobuf.any_pb2 import Any as Packed
@@ -27,7 +27,7 @@ from agent.tasks import stop_signal
 from agent.tasks.container import ContainerLostError, Observed
 from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
-from agent.tasks.runner import TaskRunner
+from agent.tasks.runner import CLEANUP_SECONDS, QUIET_CLEANUP_ROUNDS, TaskRunner
 from agent.tasks.spec import spec_digest, workload_id
 from agent.tasks.timing import TaskTiming
 from agent.watched import Changes
@@ -277,7 +277,7 @@ class RunnerRig:
         )
 
     @contextlib.asynccontextmanager
-    async def start(self) -> AsyncIterator[TaskRunner]:
+    async def start(self, seconds: float = 60) -> AsyncIterator[TaskRunner]:
         runner = TaskRunner(
             self.host,
             self.runtime,  # type: ignore[arg-type]
@@ -285,7 +285,7 @@ class RunnerRig:
             timing=replace(FAST, drain=60) if 0 < self.networks.busy < 10 else FAST,
             listening=self.listening,
         )
-        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(seconds), asyncio.TaskGroup() as group:
             running = group.create_task(runner.run())
             yield runner
             running.cancel()
@@ -1114,3 +1114,22 @@ async def test_a_task_whose_stop_is_refused_does_not_outlive_its_report(world: R
         world.assign(replace(task(), desired_state=TaskState.SHUTDOWN))
         await world.reached("FAILED")
         assert world.runtime.get(ID).state is State.EXITED
+
+
+@pytest.mark.parametrize("cause", ["time", "a task ends", "the engine changes", "a failed search"])
+async def test_a_quiet_node_rarely_searches_for_strays(world, virtual_clock, cause):
+    first = HostError("the engine refuses") if cause == "a failed search" else []
+    search = world.host.found_tasks = AsyncMock(side_effect=[first, [], []])
+    async with world.start(seconds=3600):
+        world.assign(task())
+        await asyncio.sleep(CLEANUP_SECONDS / 2)
+        if cause != "a failed search":
+            rounds = QUIET_CLEANUP_ROUNDS - 1 if cause == "time" else 2
+            await asyncio.sleep(rounds * CLEANUP_SECONDS)
+        assert search.await_count == 1
+        if cause == "a task ends":
+            world.remove(task().id)
+        if cause == "the engine changes":
+            world.host.engine.state.set(EngineState(phase=Phase.CONNECTING, since=0))
+        await asyncio.sleep(CLEANUP_SECONDS)
+        assert search.await_count == 2
