@@ -136,6 +136,8 @@ class Manager:
         self._replication: Log | None = None
         self._autolock: Autolock | None = None
         self._has_joined = False
+        self._port_closed = asyncio.Event()
+        self._port_closed.set()
         self._fatal: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def run(self) -> None:
@@ -285,7 +287,7 @@ class Manager:
             group.create_task(self._update_listener(listener))
             self._start_background_tasks(group, opened, api)
             await self._start_servers(group, opened, identity, api)
-            group.create_task(listener.run())
+            group.create_task(self._listen(listener))
             group.create_task(
                 components.report_address(replication, self.config.advertise_addr, self._dialer)
             )
@@ -299,6 +301,18 @@ class Manager:
             finally:
                 if not self._log_moves:
                     await replication.stop_gracefully()  # the port must still accept votes
+
+    async def _listen(self, listener: Listener) -> None:
+        """Serve the manager's port, and keep the gRPC servers running until it is closed.
+
+        All clients retry after a closed connection. If a server announces its shutdown first,
+        Node.js reports an internal error for the open streams instead.
+        """
+        self._port_closed.clear()
+        try:
+            await listener.run()
+        finally:
+            self._port_closed.set()
 
     async def _open_certificate(self, identity: Identity) -> OwnCertificate:
         """Return this manager's certificate. A new or restored swarm first has to issue it."""
@@ -420,7 +434,7 @@ class Manager:
             )
             server = rpc.build(api.services, limits, partial(sockets.create_server, socket))
             started = asyncio.Event()
-            group.create_task(serve(server, started))
+            group.create_task(serve(server, started, self._port_closed))
             await started.wait()
         sockets.restrict_control()
 

@@ -241,14 +241,23 @@ class RpcServer:
         await context.abort(grpc.StatusCode.INTERNAL, f"internal error: {type(error).__name__}")
 
 
-async def serve(server: grpc.aio.Server, started: asyncio.Event) -> None:
-    """Run a gRPC server until cancelled, and set ``started`` once it accepts calls."""
+async def serve(
+    server: grpc.aio.Server, started: asyncio.Event, may_stop: asyncio.Event | None = None
+) -> None:
+    """Run a gRPC server until cancelled, and set ``started`` once it accepts calls.
+
+    After the cancellation, it keeps running until ``may_stop`` is set.
+    """
     await server.start()
     started.set()
     try:
         await server.wait_for_termination()
     finally:
-        await server.stop(STOP_SECONDS)
+        try:
+            if may_stop is not None:
+                await may_stop.wait()
+        finally:
+            await server.stop(STOP_SECONDS)
 
 
 def _shortened(text: str) -> str:

@@ -215,13 +215,17 @@ def test_every_slot_is_refilled_and_never_has_two_live_tasks(tmp_path_factory):
 
 
 def test_both_examples_keep_scheduling_through_restores(tmp_path_factory):
-    """The Python one also runs with the last release's library, which then opens the cluster."""
+    """So do the last release's, unchanged. That release then opens the cluster."""
     folder = tmp_path_factory.mktemp("r")
     release = Release.extract(LAST, folder / "release")
     commands = {
         "nodejs": (*node_scheduler.install(folder / "example"), "--lease-seconds=4"),
         "python": (sys.executable, str(EXAMPLE), "--lease-seconds=4"),
         "earlier": (*release.python, "deploy/examples/spread.py"),
+        "oldnode": (
+            *node_scheduler.install(folder / "earlier-example", release.source),
+            "--lease-seconds=4",
+        ),
     }
     (folder / "passphrase").write_text("correct horse battery")
     backup = (str(folder / "backup"), f"--passphrase-file={folder / 'passphrase'}")
@@ -233,11 +237,16 @@ def test_both_examples_keep_scheduling_through_restores(tmp_path_factory):
             tasks = trial.ask(lambda client: client.tasks())
             return [t for t in tasks if t.status.state is t.desired_state is TaskState.RUNNING]
 
+        def count_services():
+            time.sleep(0.2)  # polling would otherwise cost more than the cluster
+            assert [program.process.poll() for program in programs] == [None] * len(commands)
+            return len({task.service_id for task in running()})
+
         def replace_all_tasks():
             for _ in range(2):
                 for task in running():
                     trial.vacate(task)
-                eventually(lambda: len({task.service_id for task in running()}), len(commands))
+                eventually(count_services, len(commands))
 
         for name, command in commands.items():
             cluster.swarm("m1", "service", "create", "--detach", f"--name={name}", *SERVICE[2:])
@@ -253,11 +262,11 @@ def test_both_examples_keep_scheduling_through_restores(tmp_path_factory):
             cluster.swarm("m1", "leave", "--force")
             cluster.swarm("m1", "restore", *backup, f"--advertise-addr={address}")
             replace_all_tasks()
-        cluster.swarm("m1", "init", "--force-new-cluster")
-        replace_all_tasks()
+        for _ in range(6):  # how a stream ends with its manager is a matter of timing
+            cluster.swarm("m1", "init", "--force-new-cluster")
+            replace_all_tasks()
         downgrade(lab, "m1", release)
         replace_all_tasks()
-        assert [program.process.poll() for program in programs] == [None] * len(commands)
 
 
 def test_request_ids_of_a_release_without_conditions_survive_the_upgrade(tmp_path):

@@ -10,10 +10,10 @@ from support.lab.releases import PROJECT
 from swarmctl.cli.main import invoke
 
 
-def install(directory: Path) -> tuple[str, ...]:
+def install(directory: Path, project: Path = PROJECT) -> tuple[str, ...]:
     """Install the example with its locked packages and the .proto files; return its command."""
     assert shutil.which("npm"), "install Node.js: deploy/packages.sh node"
-    source = PROJECT / "deploy/examples/node-scheduler"
+    source = project / "deploy/examples/node-scheduler"
     shutil.copytree(source, directory, ignore=shutil.ignore_patterns("node_modules"))
     npm = ("npm", "ci", "--prefer-offline", "--no-audit", "--no-fund", "--no-update-notifier")
     subprocess.run(npm, cwd=directory, check=True, timeout=200)

@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import grpc from "@grpc/grpc-js";
 import protoLoader from "@grpc/proto-loader";
 
-const { ABORTED, CANCELLED, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE } = grpc.status;
+const { ABORTED, CANCELLED, DEADLINE_EXCEEDED, UNAVAILABLE } = grpc.status;
 const RETRYABLE = [ABORTED, CANCELLED, DEADLINE_EXCEEDED, UNAVAILABLE];
 const RETRY_MS = 300;
 const CERTIFICATE_CHECK_MS = 60_000;
@@ -20,11 +20,6 @@ const CHANNEL_OPTIONS = {
   "grpc.keepalive_time_ms": 5000,
   "grpc.keepalive_timeout_ms": 10_000,
 };
-
-function isRetryable({ code, message }) {
-  // A manager that stops may reset its streams, which grpc-js reports as an internal error.
-  return RETRYABLE.includes(code) || (code === INTERNAL && message.includes("RST_STREAM"));
-}
 
 export class Managers {
   #api;
@@ -106,7 +101,7 @@ export class Managers {
       try {
         return await attempt(this.#client(service, address));
       } catch (error) {
-        if (!isRetryable(error)) throw error;
+        if (!RETRYABLE.includes(error.code)) throw error;
         console.error(`${address}: ${error.message}`);
       }
       if (this.#turn === turn) this.#turn += 1;
