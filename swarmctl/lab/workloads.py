@@ -11,12 +11,14 @@ import argparse
 import hashlib
 import signal
 import socket
+import struct
 import sys
 import time
 import urllib.parse
 from collections.abc import Callable
 from typing import Any, Final
 
+LINGER_SECONDS: Final = 30
 BLOCK_SIZE: Final = 32 * 1024
 
 
@@ -87,6 +89,9 @@ def send(port: int, seconds: float, rate: int) -> int:
     with socket.create_server(("", port)) as listener:
         connection, _ = listener.accept()
         signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+        # The container loses its network when this process exits, so wait for the last data.
+        linger = struct.pack("ii", 1, LINGER_SECONDS)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
         with connection:
             start = time.monotonic()
             while (elapsed := time.monotonic() - start) < seconds and not signals:
