@@ -74,6 +74,9 @@ def print_connectivity(report: Connectivity) -> None:
     click.echo()
     for test, description in DESCRIPTIONS.items():
         results = [result for result in report.results if result.test is test]
+        if not results:
+            click.echo(f"- {'not tested':<12} {description}")
+            continue
         works = sum(not result.error for result in results)
         status = Status.OK if works == len(results) else Status.FAILED
         click.echo(f"{_mark(status)} {works:>4} of {len(results):<4} {description}")

@@ -46,6 +46,7 @@ def test_the_matrix(capsys: pytest.CaptureFixture[str]) -> None:
     lines = capsys.readouterr().out.splitlines()
     assert lines[:3] == ["from / to  w2  w10", "w2         -   ✗", "w10        ✓   -"]
     assert "✗    1 of 2    TCP connections by address" in lines
+    assert sum(line.startswith("- not tested") for line in lines) == len(Kind) - 3
     assert lines[-2:] == [
         "? w3 was not tested: it is paused",
         "✗ w2 to w10: tcp (no answer), udp (?[2J)",
