@@ -17,6 +17,7 @@ from swarm.client import Client, connect
 from swarm.contract import MANAGER_PORT, SWARM_LAB
 from swarm.errors import (
     ConflictError,
+    DeadlineError,
     HostError,
     InvalidArgumentError,
     PreconditionError,
@@ -318,8 +319,16 @@ class Lab:
             entry = lab.require(host)
             if entry.role == "bare":
                 raise InvalidArgumentError(f"{host} is a host without a daemon")
-            if entry.pid in processes.find_module(lab, host, "agent"):
-                raise ConflictError(f"the daemon of {host} is already running (pid {entry.pid})")
+            try:  # It may have just been told to stop.
+                processes.wait_until(
+                    lambda: entry.pid not in processes.find_module(lab, host, "agent"),
+                    seconds=5,
+                    what="",
+                )
+            except DeadlineError:
+                raise ConflictError(
+                    f"the daemon of {host} is already running (pid {entry.pid})"
+                ) from None
             # An exiting process loses its command line before the kernel has closed its files.
             processes.wait_until(
                 lambda: not processes.is_running(entry.pid, entry.started),
