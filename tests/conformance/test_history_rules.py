@@ -114,6 +114,11 @@ EXAMPLES = {
         seen([], "updating", "hangs", message="no suitable node"),
         seen([]),
     ),
+    "A service is scaled after a failed update": (
+        replace(NO_IMAGE, steps=(*NO_IMAGE.steps, Step(Action.SCALE, replicas=2))),
+        seen([0, 0], "paused", "fails", message=OLD),
+        seen([0, 0]),
+    ),
     "A rollback has restored all replicas": (
         SOUND,
         seen([1, 1], "rollback_completed"),

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from conformance.histories.comparison import WITHOUT_TASK, Comparison
-from conformance.histories.model import LASTING, NO_NODE, Image
+from conformance.histories.model import LASTING, NO_NODE, Action, Image
 
 
 @dataclass(frozen=True)
@@ -61,6 +61,13 @@ def _keeps_waiting(case: Comparison) -> bool:
     return waits and docker.state in {"", "completed"} and not case.is_deployed(docker)
 
 
+def _pauses_again(case: Comparison) -> bool:
+    ours, docker = case.ours, case.docker
+    is_paused = (ours.state, ours.command) == ("paused", "fails") and case.reports_old_version
+    is_misreported = docker.state == "completed" and not case.is_deployed(docker)
+    return case.step.action is Action.SCALE and is_paused and is_misreported
+
+
 def _completes_rollback(case: Comparison) -> bool:
     ours, docker = case.ours, case.docker
     is_restored = ours.state == "rollback_completed" and case.is_deployed(ours)
@@ -76,5 +83,6 @@ RULES = (
     Rule("No node suits a global service", {"state", "command"}, _completes_without_task),
     Rule("A change itself replaces no task", {"state"}, _completes_without_replacing),
     Rule("A service changes while its update lacks a node", {"state", "command"}, _keeps_waiting),
+    Rule("A service is scaled after a failed update", {"state", "command"}, _pauses_again),
     Rule("A rollback has restored all replicas", {"state"}, _completes_rollback),
 )
