@@ -40,7 +40,13 @@ from manager.scheduler.nodes import (
 )
 from manager.scheduler.old_version import find_old_version
 from manager.scheduler.plan import ServicePlan, Survey
-from manager.scheduler.restarts import after_restart, delay_start, delay_wait, ended_unstarted
+from manager.scheduler.restarts import (
+    after_backoff,
+    after_restart,
+    delay_start,
+    delay_wait,
+    ended_unstarted,
+)
 from manager.scheduler.returns import last_change
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot, SlotKey, group_by_slot, is_global
@@ -508,8 +514,12 @@ class _Planner:
     def _successor(self, slot: Slot, head: Task) -> SlotState | None:
         """Return the slot's state for its next task, or None if no restart is allowed."""
         if ended_by_itself(head) and not slot.state.vacated:
-            is_given_up = self._runs.gives_up(head, slot.state)
-            return None if is_given_up else after_restart(head, slot.state, self._now)
+            if self._runs.gives_up(head, slot.state):
+                return None
+            state = after_restart(head, slot.state, self._now)
+            if state is None and self._start_first and self._update.keeps_trying(slot, head):
+                return after_backoff(head, slot.state)
+            return state
         policy = restart_policy_of(head.spec)
         has_started = head.desired_state >= TaskState.RUNNING
         if not policy.after_failure and has_started and not slot.is_outdated:

@@ -101,6 +101,12 @@ def after_restart(task: Task, state: SlotState, now: int) -> SlotState | None:
             restarted_at=(*recent, now)[-MAX_REMEMBERED_RESTARTS:] if policy.window else (),
             quick_failures=_quick_failures(task, state),
         )
+    return after_backoff(task, state)
+
+
+def after_backoff(task: Task, state: SlotState) -> SlotState:
+    """Return the slot's state for another attempt, when their number has no limit."""
+    policy = restart_policy_of(task.spec)
     failures = _quick_failures(task, state)
     delay = max(policy.delay, MIN_RETRY_DELAY if ended_unstarted(task) else 0)
     doublings = min(max(failures - 1, 0), 40)

@@ -22,7 +22,7 @@ from swarm.compat_messages import describe_old_version, split_obstacle
 from swarm.model import Service, SlotState, Task, TaskState, UpdateState, UpdateStatus
 from swarm.reports.rollout import OldVersion, RolloutWait
 from swarm.settings import addressing
-from swarm.specs import update_config_of
+from swarm.specs import container_of, update_config_of
 
 
 class Update:
@@ -154,6 +154,20 @@ class Update:
         is_earlier = (head.meta.created_at or 0) < self._id
         return is_earlier and head.status.state is not TaskState.COMPLETE
 
+    def keeps_trying(self, slot: Slot, head: Task) -> bool:
+        """Return whether a start-first update replaces a failed task despite its restart policy.
+
+        Docker repeats such an update while an old task is left. There, that task only survives a
+        replacement that is rejected, or that ends before it has passed a health check.
+        """
+        old = slot.kept
+        if self.is_paused or slot.is_outdated or old is None or is_current(self._service, old):
+            return False
+        if old.status.state is not TaskState.RUNNING:
+            return False
+        state = head.status.state
+        return state is TaskState.REJECTED or (state is TaskState.FAILED and _is_checked(head))
+
     def must_retry(self, slot: Slot) -> bool:
         """Return whether a slot failed in an earlier update, which this one resumes."""
         return self.is_active and bool(slot.state.failed_task) and not self._is_member(slot)
@@ -222,6 +236,11 @@ class Update:
         if state.update is None or slot.is_outdated:
             return False
         return state.update == self._id or state.settled_at is None
+
+
+def _is_checked(task: Task) -> bool:
+    """Return whether a task's spec has a health check. Managers do not know that of its image."""
+    return container_of(task.spec).healthcheck.test[:1] not in ([], ["NONE"])
 
 
 def _float32(value: float) -> float:

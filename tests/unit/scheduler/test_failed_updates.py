@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from support.managers.scheduling.clients import findings, poll, reported
 from support.managers.scheduling.queries import deploy, end, running, seconds_until, status, tasks
-from support.managers.scheduling.services import constrained, scaled
+from support.managers.scheduling.services import constrained, scaled, with_health_check
 
 from manager.cluster.service_status import is_up_to_date
 from manager.cluster.services import roll_back_service
@@ -133,6 +133,34 @@ def test_a_completed_update_names_the_old_version_until_it_is_gone(world, settin
         world.update("web", lambda spec: spec)  # the doctor's advice
     world.run(70)
     assert (message(world), revisions(world), findings(world)) == ("update completed", [1, 1], {})
+
+
+@BOTH_MODES
+@pytest.mark.parametrize("limit", [{"condition": "none"}, {"attempts": 1}])
+@pytest.mark.parametrize(
+    ("settings", "check", "revision"),
+    [
+        ({}, [], 1),
+        ({"action": "pause", "ratio": 1}, [], 1),
+        ({"behaviour": "aborts"}, ["CMD", "check"], 1),
+        ({"behaviour": "aborts"}, ["NONE"], 0),
+        ({"behaviour": "aborts"}, [], 0),
+        ({"action": "pause"}, [], 0),
+        ({"start_first": False}, [], 0),
+    ],
+)
+def test_a_tolerant_start_first_update_tries_beyond_the_restart_limit(
+    world, mode, limit, settings, check, revision
+):
+    deploy(world, world.spec("web", mode, 3))
+    tolerant = {"behaviour": "rejected", "start_first": True, "action": "continue"}
+    spec = world.spec("web", mode, 3, **tolerant | limit | settings)
+    deploy(world, with_health_check(spec, check))
+    world.run(40)
+    assert revisions(world) == [0] * 3
+    world.agents.is_calm = True
+    world.run(70)
+    assert revisions(world) == [revision] * 3
 
 
 def test_a_rollback_restores_a_global_service_that_had_lost_its_nodes(world):

@@ -17,6 +17,7 @@ from support.managers.scheduling.versions import VersionRules
 from support.managers.scheduling.waits import WaitRules
 from swarm.model import Node, NodeAvailability, NodeState, Service, Task, TaskState, UpdateState
 from swarm.settings.compose import MAY_FINISH
+from swarm.specs import container_of, update_config_of
 from swarm.util.durations import SECOND
 
 CONSTRAINTS = {
@@ -289,6 +290,7 @@ class Checker:
             if record.ended.spec == task.spec and not is_update:
                 since = max(self._spec_changed[service.id], record.spec_changed)
                 allowed = self._may_restart(record, since, -SLACK)
+                allowed |= self._is_retried(service, slot, record.ended)
                 self.require(allowed, "a restart limit is exceeded", task.id, record.restarts)
             record.restarts.append(task.meta.created_at)
             self.counts["restarts"] += 1
@@ -310,6 +312,20 @@ class Checker:
         for later, time in enumerate(reversed(calm)):
             is_paced = times[-1] - time + SLACK >= (later - 1) * delay
             self.require(is_paced, "tasks are created too fast", slot, calm)
+
+    def _is_retried(self, service, slot, ended):
+        """Docker repeats a start-first update until it pauses, or the old task is gone."""
+        is_checked = "CMD" in container_of(ended.spec).healthcheck.test
+        is_rollback = state_of(service) is UpdateState.ROLLBACK_STARTED
+        return (
+            (is_checked or ended.status.state is TaskState.REJECTED)
+            and update_config_of(service.spec, rollback=is_rollback).start_first
+            and state_of(service) not in PAUSED
+            and any(
+                is_active(it) and it.status.state is RUNNING and not is_same(it.spec, ended.spec)
+                for it in self._tasks(service, slot)
+            )
+        )
 
     def _may_restart(self, record, since, slack):
         task = record.ended

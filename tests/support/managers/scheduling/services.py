@@ -109,6 +109,12 @@ def with_token(spec, token):
     return replace(spec, task=replace(spec.task, container=container.SerializeToString()))
 
 
+def with_health_check(spec, test):
+    container = container_of(spec.task)
+    container.healthcheck.test.extend(test)
+    return replace(spec, task=replace(spec.task, container=container.SerializeToString()))
+
+
 def with_configs(spec, configs):
     container = container_of(spec.task)
     container.ClearField("configs")
