@@ -152,7 +152,7 @@ def repair_kernel(world, host):
     world.require_within(rules.RETRY, world.rules.all_ready, rules.ENDLESS_WAIT, step=0.5)
 
 
-def require_replacements(world, host, seconds):
+def require_replacements(world, host, seconds, *, has_lease=False):
     """Create tasks and let one exit on a host. It has ``seconds`` to report that exit."""
     world.create(world.hosts["n1"], "during", replicas=len(world.hosts), networks=[rules.NETWORK])
     world.run(world.rng.uniform(0, 20))
@@ -166,7 +166,14 @@ def require_replacements(world, host, seconds):
         running = (world.tasks(name, TaskState.RUNNING) for name in ("web", "during"))
         return all(len(tasks) == len(world.hosts) for tasks in running)
 
+    def is_lease_over():
+        is_down = world.view.nodes.require(host.name).status.state is NodeState.DOWN
+        return is_down or host.agent.has_session
+
+    since_exit = world.stopwatch()
     world.require_within(seconds, is_reported, rules.HIDDEN_EXIT, step=0.5)
+    if has_lease:  # Its keeper reports the exit, but new tasks wait for the daemon.
+        world.require_within(seconds - since_exit(), is_lease_over, rules.ENDLESS_WAIT, step=0.5)
     world.require_within(rules.REPLACEMENT, all_replicas_run, rules.STUCK_START, step=0.5)
 
 

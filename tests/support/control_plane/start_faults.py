@@ -37,7 +37,7 @@ def start_hangs(world):
     world.run(2)
     delay = rules.WITHOUT_DRIVER if step == "import_module" else 0
     seconds = rules.EXIT_AT_START if agent.has_session else rules.LEASE
-    faults.require_replacements(world, host, seconds + delay)
+    faults.require_replacements(world, host, seconds + delay, has_lease=not agent.has_session)
     if world.rng.random() < 0.5:
         faults.require_drain(world, host, rules.REPLACEMENT + delay)
     host.blocking.heal()
