@@ -50,6 +50,8 @@ def test_a_swarm_is_refused_unchanged_or_works_afterwards(seed, tmp_path):
         assert "m1" in swarm.ours("node", "ls"), "the idle daemon hides Docker's swarm"
         with trying("follow_advice"):
             life.follow_advice()
+        if design.is_paused:
+            swarm["m1"].docker("node", "update", "--availability=pause", design.hosts[-1])
         containers = swarm.containers()
         for host in design.hosts:
             before = snapshot(swarm, host) if design.obstacle else None
@@ -63,6 +65,10 @@ def test_a_swarm_is_refused_unchanged_or_works_afterwards(seed, tmp_path):
             check_announcements(life)
         with trying("containers"):
             check_containers(life, containers)
+        availabilities = swarm.ours("node", "ls", "--format={{.Availability}}")
+        assert availabilities.count("Pause") == design.is_paused
+        if design.is_paused:
+            swarm.ours("node", "update", "--availability=active", design.hosts[-1])
         with outside_world(swarm, design, tmp_path) as clients:
             await_working(swarm, design, clients)
             for step in life.steps():
@@ -117,8 +123,6 @@ def living_swarm(design: Design, folder):
         deploy(swarm, design, folder)
         life = Life(swarm, design, folder)
         life.begin()
-        if design.obstacle == "paused node":  # our agent connects no standalone containers there
-            swarm["m1"].docker("node", "update", "--availability=pause", design.hosts[-1])
         yield life
 
 

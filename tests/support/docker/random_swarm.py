@@ -65,7 +65,7 @@ SERVICE_FLAGS = (
     "--constraint=node.platform.os==linux",
 )
 
-OBSTACLES = ("device", "tiny MTU", "conflicting options", "paused node")
+OBSTACLES = ("device", "tiny MTU", "conflicting options")
 """Things that work on Docker, but that our agent refuses."""
 
 HABITS = (
@@ -107,6 +107,7 @@ class Design:
         has_old_jobs: a job has more ended tasks than the history limit.
         habits: some of ``HABITS``.
         drains: the manager is migrated with ``--drain``.
+        is_paused: the last host is paused during the migration.
     """
 
     hosts: list[str]
@@ -120,6 +121,7 @@ class Design:
     has_old_jobs: bool = False
     habits: list[str] = field(default_factory=list)
     drains: bool = False
+    is_paused: bool = False
     nightly_mode: str = "replicated"
 
 
@@ -161,6 +163,7 @@ def draw(seed: int) -> Design:
             service.flags.append("--constraint=node.role==worker")
         if "host-gateway" in design.habits:
             service.flags.append("--host=host.docker.internal:host-gateway")
+    design.is_paused = not design.drains and rng.random() < 0.25
     return design
 
 
