@@ -248,7 +248,7 @@ class Rules:
         """Require that no task returns to a node that has dropped it.
 
         While its own daemon is away, it may return as a last resort. A node that has left the
-        network remembers nothing.
+        network remembers nothing, and a restarted daemon forgets what the leader's list withdrew.
         """
         if NETWORK not in host.kernel.routers:
             self._known.pop((host, what), None)
@@ -257,6 +257,9 @@ class Rules:
         known, dropped = self._known[host, what], self._dropped[host, what]
         for address in sorted((addresses - known) & dropped):
             task = self._by_address[address]
+            unlisted_at = self._world.journal.unlisted_at.get((host.name, task.id), math.inf)
+            if unlisted_at < host.agent.started_at:
+                continue
             if self._is_withdrawn(task) and not host.agent.is_silent(address):
                 self._world.journal.info("RETURNS", task=task.id, to=what, of=host)
                 self.returns.append(f"{task.id} to the {what} of {host}")

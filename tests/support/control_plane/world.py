@@ -53,6 +53,8 @@ class Journal:
     def __init__(self, clock):
         self._clock = clock
         self._lines = deque(maxlen=SHOWN_LINES)
+        self.unlisted_at = {}
+        """When the leader's list last made a daemon withdraw a task, by host name and task ID."""
 
     def debug(self, *_, **__):
         """Drop."""
@@ -60,6 +62,9 @@ class Journal:
     def info(self, event, **fields):
         thread = asyncio._get_running_loop()
         self._lines.append((self._clock.now / 1000, thread.name if thread else "", event, fields))
+        if event == "endpoint.unlisted":
+            task_id = fields["container"].rpartition(".")[2]
+            self.unlisted_at[thread.host.name, task_id] = self._clock.now
 
     warning = info
 
