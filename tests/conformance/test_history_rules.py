@@ -28,6 +28,7 @@ from conformance.histories.rules import RULES, Rule
 from conformance.histories.settling import CHANGE_TIMEOUT, Settling
 
 OLD = "an old version still runs in 2 tasks"
+ONE_OLD = "an old version still runs in 1 task"
 
 
 def history(program=Program.SERVES, mode="replicated", **fault):
@@ -37,6 +38,7 @@ def history(program=Program.SERVES, mode="replicated", **fault):
 
 
 SOUND, JOB, NO_IMAGE = history(), history(Program.FINISHES), history(image=Image.ABSENT)
+CRASH = history(Program.NEEDS_DATABASE)
 
 
 def seen(serving, state="completed", command="succeeds", **fields):
@@ -63,6 +65,9 @@ def task(state, number=0, version=1, desired="running"):
         (NO_IMAGE, seen([]), seen([0]), "fewer tasks serve"),
         (SOUND, seen([1, 1, 1]), seen([1, 1]), "too many tasks"),
         (SOUND, seen([0, 0], message=OLD), seen([1]), "the spec's version"),
+        (CRASH, seen([0, 0], "paused", message=OLD), seen([0, 1], "paused"), "the spec's version"),
+        (CRASH, seen([0, 1], "paused", message=ONE_OLD), seen([1, 1]), "the spec's version"),
+        (NO_IMAGE, seen([0, 0], message=OLD), seen([0, 0], "", "hangs"), "false success"),
         (NO_IMAGE, seen([0, 0]), seen([]), "hides an old version"),
         (NO_IMAGE, seen([0], message=OLD), seen([]), "hides an old version"),
         (SOUND, seen([0, 0], version=0), seen([1, 1]), "rolled back"),
@@ -118,6 +123,21 @@ EXAMPLES = {
         replace(NO_IMAGE, steps=(*NO_IMAGE.steps, Step(Action.SCALE, replicas=2))),
         seen([0, 0], "paused", "fails", message=OLD),
         seen([0, 0]),
+    ),
+    "A new version crashes for a while": (
+        CRASH,
+        seen([0, 1], "paused", message=ONE_OLD),
+        seen([1, 1], "paused"),
+    ),
+    "An update that ignores failures is repeated": (
+        History(0, Settings(failure_action="continue"), (*NO_IMAGE.steps, Step(Action.UNCHANGED))),
+        seen([0, 0], message=OLD),
+        seen([0, 0], "", "hangs"),
+    ),
+    "A node is drained during an update": (
+        replace(SOUND, steps=(SOUND.steps[0], Step(Action.DRAIN, interrupts=SOUND.versions[1]))),
+        seen([1, 1]),
+        seen([0, 0], "rollback_completed", version=0),
     ),
     "A rollback has restored all replicas": (
         SOUND,

@@ -65,7 +65,9 @@ class Comparison:
             "the service does not settle": not ours.is_settled,
             "fewer tasks serve": len(ours.serving) < min(len(docker.serving), wanted),
             "too many tasks serve": len(ours.serving) > max(len(docker.serving), wanted),
-            "fewer tasks serve the spec's version": new < min(new_on_docker, wanted),
+            "fewer tasks serve the spec's version": (
+                new < min(new_on_docker, wanted) and not self.has_paused_earlier
+            ),
             "a release that works is rolled back": is_undone and self.is_deployed(docker),
             "the job runs less often": self.is_job and runs < min(runs_on_docker, wanted),
             "the spec's version runs less often": (
@@ -79,12 +81,41 @@ class Comparison:
                 succeeds_on_docker and not succeeds and self.is_deployed(docker)
             ),
             "the command reports a false success": (
-                succeeds and not succeeds_on_docker and not self.is_deployed(ours)
+                succeeds
+                and not (succeeds_on_docker or self.is_deployed(ours) or self.repeats_tolerantly)
             ),
             "the command hangs": ours.command == "hangs" and docker.command == "fails",
             "the command is refused": ours.command == "is refused" != docker.command,
         }
         return next((harm for harm, is_found in harms.items() if is_found), "")
+
+    @property
+    def has_paused_earlier(self) -> bool:
+        """Whether a crash has paused both updates, and the slots that ours began have recovered.
+
+        Docker counts a task as running until it crashes, and meanwhile stops further replicas.
+        """
+        ours = self.ours
+        has_crashed = self.history.versions[ours.version].program is Program.NEEDS_DATABASE
+        begun = self.history.settings.parallelism or self.wanted(ours)
+        return (
+            has_crashed
+            and ours.state == self.docker.state == "paused"
+            and len(ours.serving) == self.wanted(ours)
+            and begun <= ours.serving.count(ours.version) < self.docker.serving.count(ours.version)
+        )
+
+    @property
+    def repeats_tolerantly(self) -> bool:
+        """Whether an update that ignores failures is repeated, and only Docker's never ends."""
+        ours, docker = self.ours, self.docker
+        return (
+            self.step.action is Action.UNCHANGED
+            and self.history.settings.failure_action == "continue"
+            and (ours.state, docker.state, docker.command) == ("completed", "", "hangs")
+            and ours.serving == docker.serving
+            and self.reports_old_version
+        )
 
     @property
     def reports_old_version(self) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from operator import attrgetter
 
 from conformance.histories.comparison import WITHOUT_TASK, Comparison
 from conformance.histories.model import LASTING, NO_NODE, Action, Image
@@ -58,7 +59,8 @@ def _completes_without_replacing(case: Comparison) -> bool:
 def _keeps_waiting(case: Comparison) -> bool:
     ours, docker = case.ours, case.docker
     waits = ours.state == "updating" and "no suitable node" in ours.message
-    return waits and docker.state in {"", "completed"} and not case.is_deployed(docker)
+    is_unfinished = docker.command == "hangs" or not case.is_deployed(docker)
+    return waits and docker.state in {"", "completed"} and is_unfinished
 
 
 def _pauses_again(case: Comparison) -> bool:
@@ -66,6 +68,15 @@ def _pauses_again(case: Comparison) -> bool:
     is_paused = (ours.state, ours.command) == ("paused", "fails") and case.reports_old_version
     is_misreported = docker.state == "completed" and not case.is_deployed(docker)
     return case.step.action is Action.SCALE and is_paused and is_misreported
+
+
+def _outlasts_drain(case: Comparison) -> bool:
+    ours = case.ours
+    steps = case.history.steps
+    updates = [step.interrupts for step in steps if step.action is Action.DRAIN and step.interrupts]
+    is_updated = ours.state == "completed" and set(ours.serving) <= {ours.version}
+    has_failed = case.docker.state in {"paused", "rollback_completed", "rollback_paused"}
+    return case.history.versions[ours.version] in updates and is_updated and has_failed
 
 
 def _completes_rollback(case: Comparison) -> bool:
@@ -84,5 +95,12 @@ RULES = (
     Rule("A change itself replaces no task", {"state"}, _completes_without_replacing),
     Rule("A service changes while its update lacks a node", {"state", "command"}, _keeps_waiting),
     Rule("A service is scaled after a failed update", {"state", "command"}, _pauses_again),
+    Rule("A new version crashes for a while", {"serving"}, attrgetter("has_paused_earlier")),
+    Rule(
+        "An update that ignores failures is repeated",
+        {"state", "command"},
+        attrgetter("repeats_tolerantly"),
+    ),
+    Rule("A node is drained during an update", {"state", "version", "serving"}, _outlasts_drain),
     Rule("A rollback has restored all replicas", {"state"}, _completes_rollback),
 )
