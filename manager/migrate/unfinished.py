@@ -22,6 +22,7 @@ def keep_restart_delays(view: View, service: Service, messages: Sequence[objects
 
     Docker creates the next task as soon as one has ended, and starts it after the delay.
     """
+    messages = _undo_late_replacements(messages)
     waiting = {
         task.id: task for task in messages if task.desired_state == types_pb2.TASK_STATE_READY
     }
@@ -38,6 +39,20 @@ def keep_restart_delays(view: View, service: Service, messages: Sequence[objects
             continue  # An update has created it, and waits only for its predecessor to stop.
         due = (head.meta.created_at or 0) + restart_policy_of(head.spec).delay
         codec.fill(waiting[head.id].slot_state, replace(slot.state, start_at=min(due, 2**63 - 1)))
+
+
+def _undo_late_replacements(messages: Sequence[objects_pb2.Task]) -> list[objects_pb2.Task]:
+    """Let tasks wait again that Docker's manager has replaced while it was stopping.
+
+    It then cancels its restart delays, and so moves the waiting tasks of a drained node. Return the
+    tasks without the replacements, which never got a node.
+    """
+    late = {task.slot for task in messages if task.slot and task.status.state == TaskState.NEW}
+    for task in messages:
+        is_replaced = task.slot in late and task.desired_state == TaskState.SHUTDOWN
+        if is_replaced and task.status.state == TaskState.READY:
+            task.desired_state = types_pb2.TASK_STATE_READY
+    return [task for task in messages if task.status.state != TaskState.NEW]
 
 
 def explain_update(service: Service, tasks: Sequence[objects_pb2.Task]) -> tuple[str, str]:

@@ -329,6 +329,21 @@ def test_a_waiting_task_keeps_the_rest_of_its_restart_delay(mode, has_history):
     assert view.tasks.require(waiting.id).slot_state.restarts == has_history
 
 
+def test_a_restart_delay_outlasts_the_replacement_by_a_manager_that_stops():
+    nightly, drained = service("nightly"), files.node("w2")
+    nightly.spec.task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
+    nightly.spec.task.restart.delay.seconds = 86400
+    drained.spec.availability = types_pb2.NODE_AVAILABILITY_DRAIN
+    waiting = task(nightly, node_id="w2", state=TaskState.READY, desired=SHUTDOWN)
+    replacement = task(nightly, node_id="", state=TaskState.NEW, desired=TaskState.READY)
+    replacement.id = "replacement"
+    replacement.meta.created_at.seconds += 3600
+    view = restored(drained, nightly, waiting, replacement)
+    due = (waiting.meta.created_at.seconds + 86400) * 10**9
+    (slot,) = plan_service(view, view.services.require("nightly"), due - 1).slots
+    assert (slot.new.desired_state, slot.state.start_at) == (TaskState.READY, due)
+
+
 def test_a_waiting_task_on_a_drained_node_is_no_obstacle():
     nightly, drained = service("nightly"), files.node("w2")
     drained.spec.availability = types_pb2.NODE_AVAILABILITY_DRAIN
