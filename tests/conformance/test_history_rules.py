@@ -139,6 +139,11 @@ EXAMPLES = {
         seen([1, 1]),
         seen([0, 0], "rollback_completed", version=0),
     ),
+    "A `start-first` update lacks host ports": (
+        replace(SOUND, settings=Settings(order="start-first", port="host")),
+        seen([1, 1]),
+        seen([0, 1], "updating", "hangs"),
+    ),
     "A rollback has restored all replicas": (
         SOUND,
         seen([1, 1], "rollback_completed"),

@@ -35,7 +35,7 @@ def _parse_arguments() -> argparse.Namespace:
     add("--first", type=int, default=0, help="seed of the first history")
     add("--only", type=int, nargs="+", metavar="SEED", help="take these seeds instead")
     add("--jobs", type=int, default=10, help="histories that run at once on each swarm")
-    add("--tries", type=int, default=10, help="runs on Docker for a history that keeps differing")
+    add("--tries", type=int, default=30, help="runs on Docker for a history that keeps differing")
     add("--commit", help="test this commit instead of the working tree")
     add("--judge", action="store_true", help="start no swarm, and judge only the stored runs")
     add("--verbose", action="store_true", help="also print the histories that pass")

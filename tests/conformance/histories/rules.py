@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from operator import attrgetter
+from operator import attrgetter, ge
 
 from conformance.histories.comparison import WITHOUT_TASK, Comparison
 from conformance.histories.model import LASTING, NO_NODE, Action, Image
@@ -79,6 +79,15 @@ def _outlasts_drain(case: Comparison) -> bool:
     return case.history.versions[ours.version] in updates and is_updated and has_failed
 
 
+def _finds_host_port(case: Comparison) -> bool:
+    ours, docker, settings = case.ours, case.docker, case.history.settings
+    is_stuck = (settings.order, settings.port, docker.state) == ("start-first", "host", "updating")
+    if ours.state == "completed":
+        return is_stuck and case.is_deployed(ours)
+    is_newer = all(map(ge, ours.serving, docker.serving))
+    return is_stuck and is_newer and case.differences == {"serving"}
+
+
 def _completes_rollback(case: Comparison) -> bool:
     ours, docker = case.ours, case.docker
     is_restored = ours.state == "rollback_completed" and case.is_deployed(ours)
@@ -102,5 +111,8 @@ RULES = (
         attrgetter("repeats_tolerantly"),
     ),
     Rule("A node is drained during an update", {"state", "version", "serving"}, _outlasts_drain),
+    Rule(
+        "A `start-first` update lacks host ports", {"serving", "state", "command"}, _finds_host_port
+    ),
     Rule("A rollback has restored all replicas", {"state"}, _completes_rollback),
 )
