@@ -23,6 +23,7 @@ from manager.cluster.network_spec import (
     canonical_subnet,
     check_network_spec,
     driver_of,
+    is_local,
 )
 from manager.cluster.secrets import check_file
 from manager.cluster.service_spec import check_service_spec, service_networks
@@ -258,9 +259,11 @@ class _Conversion:
         """Replace the embedded networks in attachments with their IDs, as the store does."""
         for attachment in attachments:
             network_id = attachment.network.id
-            if network_id in self._view.networks:
+            if network := self._view.networks.get(network_id):
                 attachment.network.Clear()
                 attachment.network.id = network_id
+                if is_local(network.spec):  # Docker stores an --ip here, but the engine allocates.
+                    del attachment.addresses[:]
 
     # The kinds of objects
 
@@ -403,8 +406,8 @@ class _Conversion:
                 continue  # No container is running, and the scheduler creates any missing task.
             if task.desired_state == TaskState.COMPLETE:  # Docker uses this state for job tasks
                 task.desired_state = types_pb2.TASK_STATE_RUNNING
-            is_local = task.node_id == self._docker.node_id and state <= TaskState.RUNNING
-            if is_local and task.service_id and not _is_stopping(task):
+            is_here = task.node_id == self._docker.node_id and state <= TaskState.RUNNING
+            if is_here and task.service_id and not _is_stopping(task):
                 local.add(task.service_id)
             self._replace_networks_with_ids(task.networks)
             try:

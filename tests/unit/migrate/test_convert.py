@@ -138,6 +138,21 @@ def test_a_task_that_our_scheduler_would_stop_is_an_error():
     assert findings(web, task(web, 1), task(web, 2)) == [(Code.UNSETTLED, "service", "web")]
 
 
+def test_a_requested_address_on_a_local_network_is_no_obstacle():
+    driver = {"name": "macvlan"}
+    spec = {"annotations": {"name": "lan"}, "attachable": True, "driver_config": driver}
+    lan = objects_pb2.Network(id="lan", spec=spec, driver_state=driver)
+    attachment = objects_pb2.Task(
+        id="a",
+        node_id="m1",
+        spec={"attachment": {"container_id": "c"}},
+        networks=[{"network": lan, "addresses": ["10.77.0.50"]}],
+        status={"state": files.RUNNING},
+        desired_state=files.RUNNING,
+    )
+    assert findings(lan, attachment) == []
+
+
 def test_tasks_and_attachments_on_this_host_keep_running():
     web = service("web")
     attachment = objects_pb2.Task(
