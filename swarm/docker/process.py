@@ -59,11 +59,14 @@ def flag_values(argv: Sequence[str], name: str) -> Iterator[str]:
 
 def parse_settings(text: str | None) -> dict[str, Any]:
     """Parse the content of ``daemon.json``. Raise HostError unless it is empty or an object."""
-    with contextlib.suppress(ValueError):
-        settings = json.loads((text or "").lstrip("\ufeff").strip().encode() or b"{}")
-        if isinstance(settings, dict):
-            return settings
-    raise HostError("Docker's configuration file is not a JSON object, so Docker would not start")
+    problem = "Docker would not start, as its daemon.json is not a JSON object"
+    try:
+        settings = json.loads((text or "").lstrip("\ufeff").rstrip().encode() or b"{}")
+    except ValueError as error:
+        raise HostError(f"{problem} ({error})") from None
+    if not isinstance(settings, dict):
+        raise HostError(problem)
+    return settings
 
 
 def setting(proc: Path, key: str, flag: str = "") -> list[Any]:

@@ -14,7 +14,7 @@ from typing import Final
 from swarm.contract import REPLACE_SUFFIX
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError
-from swarmctl.migrate import leftovers, network_ids
+from swarmctl.migrate import leftovers, network_ids, stopped
 from swarmctl.migrate.dockerd import Config, Dockerd
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.journal import Plan, Record
@@ -105,6 +105,7 @@ def _unowned_gateways(host: Host) -> set[str]:
 
 
 def _restart_engine(host: Host, plan: Plan) -> None:
+    stopped.suspend_policies(host.docker, plan.restart_policies)
     write_modes = partial(network_ids.write_modes, host.journal.root, plan.network_modes)
     write_modes()  # in case this command is interrupted; a running dockerd may overwrite them
     Dockerd(host.docker).restart(partial(host.wait, pause=POLL_SECONDS), write_modes)

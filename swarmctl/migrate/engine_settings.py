@@ -62,7 +62,7 @@ def findings(docker: Docker, plan: Plan) -> Iterator[Finding]:
                 yield node.warning(Code.API_ACCESS, problem, advice)
         for path in dockerd.edited_files() if plan.adopts else ():
             problem = f"{path} has changed since Docker started, and the migration applies it"
-            advice = "if the change is not meant to take effect, revert it"
+            advice = "check that its current content is meant to take effect"
             yield node.warning(Code.ENGINE_SETTING, problem, advice)
     except (HostError, OSError) as error:
         problem = f"Docker's settings were not checked: {error}"

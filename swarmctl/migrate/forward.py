@@ -19,6 +19,7 @@ from swarmctl.migrate import (
     bridging,
     plain_docker,
     socket_holders,
+    stopped,
     takeover,
     worker,
 )
@@ -214,6 +215,7 @@ def _finish(host: Host, record: Record, plan: Plan) -> None:
         _restore_routes(host, plan)
     if plan.config is not None:
         adoption.free_leaked_ports(host, plan, plan.config)
+        stopped.restore_policies(host.docker, plan.restart_policies)
         adoption.restore_config(host, plan.config)
     if not plan.awaits_promotion:
         socket_holders.restart(host, plan.before)

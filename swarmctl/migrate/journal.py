@@ -25,6 +25,7 @@ from swarm.util.files import load, read_json, sync_directory, write_json
 from swarmctl.migrate.additions import Additions
 from swarmctl.migrate.dockerd import Config
 from swarmctl.migrate.inventory import Container, Inventory
+from swarmctl.migrate.stopped import RestartPolicy
 
 SWARM_DIR: Final = "swarm"
 ASIDE_DIR: Final = "swarm.before-overswarm"
@@ -95,6 +96,7 @@ class Plan:
         lost_on_reload: the settings for whose sake Docker is not reloaded.
         delayed: the services that have a task on this host that waits to be started.
         mesh_subnets: the ingress subnets, if this host takes over a swarm that uses the mesh.
+        restart_policies: those of stopped containers, which are off while Docker restarts.
     """
 
     before: Inventory = field(default_factory=Inventory)
@@ -112,6 +114,7 @@ class Plan:
     lost_on_reload: tuple[str, ...] = ()
     delayed: tuple[str, ...] = ()
     mesh_subnets: tuple[str, ...] = ()
+    restart_policies: tuple[RestartPolicy, ...] = ()
 
     @property
     def adopts(self) -> bool:

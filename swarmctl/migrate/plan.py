@@ -22,6 +22,7 @@ from swarmctl.migrate import (
     network_ids,
     plain_docker,
     probes,
+    stopped,
 )
 from swarmctl.migrate.docker import DEFAULT_SOCKET, Docker
 from swarmctl.migrate.dockerd import Dockerd
@@ -58,6 +59,7 @@ def make_plan(docker: Docker, *, drain: bool, networks: NetworkChoice) -> Plan:
                     dockerd.config(), pinned=json.dumps(dockerd.pinned_settings())
                 )
                 plan.dependents = tuple(dockerd.dependents())
+                plan.restart_policies = stopped.read_policies(docker)
         except HostError as error:
             plan.obstacles = (str(error),)
     if not before.tasks:
@@ -215,16 +217,11 @@ def _obstacles(docker: Docker, before: Inventory) -> Iterator[str]:
     temporary = _names(container for container in before.containers if container.is_temporary)
     if temporary and version < KEEPS_TEMPORARY:
         yield f"a restart of Docker {text} would remove containers that run with --rm ({temporary})"
-    used: set[str] = set()
-    for container in before.containers:
-        used.update(container.networks)
     for network in docker.call("GET", "/networks"):
-        if (
-            network["Name"] in used
-            and network["Scope"] == "swarm"
-            and network["Driver"] != "overlay"
-        ):
-            yield f"containers use the {network['Driver']} network {network['Name']}"
+        name, driver = network["Name"], network["Driver"]
+        users = _names(container for container in before.containers if name in container.networks)
+        if users and network["Scope"] == "swarm" and driver != "overlay":
+            yield f"containers use the {driver} network {name} ({users})"
 
 
 def _names(containers: Iterable[Container]) -> str:

@@ -23,7 +23,16 @@ from swarm.identity.keystore import CERT_FILE, ROOT_FILE
 from swarm.model import NodeRole
 from swarm.settings.allowlists import effective_key
 from swarm.util.files import read_texts
-from swarmctl.migrate import adoption, attached, network_ids, pauses, plain_docker, takeover, worker
+from swarmctl.migrate import (
+    adoption,
+    attached,
+    network_ids,
+    pauses,
+    plain_docker,
+    stopped,
+    takeover,
+    worker,
+)
 from swarmctl.migrate.changes import inventory, lost_changes
 from swarmctl.migrate.check import require_active
 from swarmctl.migrate.converter import convert
@@ -156,7 +165,7 @@ def _local_losses(host: Host) -> list[str]:
     names = sorted(container.name for container in containers if not container.task_id)
     if names:
         lines.append(
-            "containers lose their overlay networks now, and restart with Docker:"
+            "containers lose any overlay networks now, and stop when Docker restarts:"
             f" {', '.join(names)}"
         )
     for container in network_ids.modes_by_id(host.docker):
@@ -338,6 +347,8 @@ def _give_back(host: Host, record: Record, plan: Plan) -> None:
     host.set_notice(UNDOING)
     if plan.config is not None:  # Docker does not start with both live-restore and a swarm
         adoption.restore_config(host, plan.config)
+    if not record.finished:
+        stopped.restore_policies(host.docker, plan.restart_policies)
     # Docker may still be in swarm mode, if the migration was interrupted.
     host.leave_swarm_mode(record)
     if host.is_member(record):

@@ -21,6 +21,8 @@ from swarmctl.migrate.docker import Docker
 PAGE = "hello from docker\n"
 POOL = "172.20.0.0/16"
 TCP_PORT = "tcp://127.0.0.1:2375"
+STOPPED = {"always": ("bridge", "always"), "retries": ("net0", "on-failure:3")}
+"""The network and the restart policy of the containers that a user has stopped."""
 UPDATE = ("service", "update", "-d", "--no-resolve-image")
 
 
@@ -71,6 +73,13 @@ class Life:
             network_id = swarm["m1"].docker("network", "inspect", "-f{{.Id}}", "net0").strip()
             self._add_guest("by-id", network_id, "run", "-d")
             self._add_guest("by-prefix", network_id[:12], "create")
+        if not self.design.obstacle:
+            host = self.design.hosts[-1]
+            for name, (network, policy) in STOPPED.items():
+                flags = (f"--name={name}", f"--network={network}", f"--restart={policy}")
+                command = ("run", "-d", "--stop-timeout=0", *flags, IMAGE, *SERVER)
+                swarm.mixed.attach(host, *command, undo=("rm", "-f", name))
+            swarm[host].docker("stop", *STOPPED)
         if "panel" in habits:
             run = ("run", "-d", "--stop-timeout=0", "--name")
             mount = f"--volume={swarm['m1'].socket}:/docker.sock"
@@ -125,6 +134,7 @@ class Life:
     def steps(self):
         """Return the operations in their order. Restarting the engine cures much, so it is late."""
         return (
+            self.start_stopped,
             self.ask_tcp_port,
             self.ask_panel,
             self.create_networks,
@@ -134,6 +144,18 @@ class Life:
             self.restart_engine,
             self.count_nightly_runs,
         )
+
+    def start_stopped(self) -> None:
+        host = self.design.hosts[-1]
+        engine = self.swarm[host]
+        for name, (_, policy) in STOPPED.items():
+            (container,) = json.loads(engine.docker("inspect", name))
+            assert (container["State"]["Status"], container["State"]["Error"]) == ("exited", "")
+            kept = container["HostConfig"]["RestartPolicy"]
+            assert f"{kept['Name']}:{kept['MaximumRetryCount']}".removesuffix(":0") == policy
+        self.swarm.mixed.attach(host, "start", "retries")
+        self._await_page(host, "retries", "visitor-m1")
+        engine.docker("rm", "-f", *STOPPED)
 
     def ask_tcp_port(self) -> None:
         if "TCP port" in self.design.habits:
