@@ -98,6 +98,9 @@ class KeeperProcess(contextlib.AbstractContextManager):
     def entries(self):
         if self.thread.is_dead:
             return []
+        for task, held in self._served.items():
+            if not held.is_needed:  # as in Standby.run, before it passes the others on
+                self.thread.host.clock.after(0, partial(self.thread.run, task.cancel))
         return [held for task, held in self._served.items() if held.is_needed and not task.done()]
 
     def send(self, _):
