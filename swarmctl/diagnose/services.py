@@ -92,10 +92,17 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
         )
     if update and update.state is UpdateState.PAUSED and service.previous_spec:
         command = f"swarm service rollback {name}"
+        advice = f"deploy a version that works, or run '{command}'"
+        last = report.last_failure if report else None
+        if last is not None and last.status.state is TaskState.COMPLETE:
+            advice = (
+                "if its program is meant to finish, set '--update-failure-action continue';"
+                f" otherwise {advice}"
+            )
         yield warning(
             "services",
             f"the update of {name} is paused: {update.message}",
-            f"deploy a version that works, or run '{command}'",
+            advice,
             "update-paused",
         ).cured_by(command)
     elif update and update.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}:

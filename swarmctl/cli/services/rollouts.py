@@ -9,7 +9,7 @@ from google.protobuf.json_format import ParseDict
 
 from swarm.api import codec
 from swarm.api.overswarm.v1 import rollouts_pb2
-from swarm.compat_messages import split_obstacle
+from swarm.compat_messages import describe_old_version, split_obstacle
 from swarm.contract import ENGINE_WARNING
 from swarm.errors import NotFoundError, PreconditionError, UnimplementedError
 from swarm.model import TaskState
@@ -44,7 +44,7 @@ def describe_progress(report: RolloutReport) -> str:
         return report.message
     if 0 < report.wanted == report.finished:
         return "finished"
-    details = []
+    details = [describe_old_version(report.old_version.tasks)] if report.old_version else []
     wait = report.wait
     if wait is not None and wait.cause not in _ROUTINE:
         details.append(wait.text + _until(wait.until))

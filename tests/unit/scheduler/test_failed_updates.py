@@ -13,7 +13,7 @@ from manager.scheduler.old_version import MAX_ERROR_LENGTH, PROGRESS_TIMEOUT
 from swarm.errors import PreconditionError
 from swarm.model import NodeAvailability, TaskState
 from swarm.util.durations import SECOND
-from swarmctl.cli.services.rollouts import has_converged
+from swarmctl.cli.services.rollouts import describe_progress, has_converged
 
 BOTH_MODES = pytest.mark.parametrize("mode", ["replicated", "global"])
 BOTH_ORDERS = pytest.mark.parametrize("start_first", [False, True])
@@ -80,6 +80,14 @@ def test_a_forced_update_runs_a_short_program_once_in_each_slot(world, mode, set
     assert (status(world), len(slots), len(set(slots))) == (state, runs, runs)
 
 
+@pytest.mark.parametrize("behaviour", ["finishes", "aborts"])
+def test_the_advice_for_a_pause_allows_for_a_program_that_is_meant_to_finish(world, behaviour):
+    for _ in range(2):
+        deploy(world, world.spec("web", behaviour=behaviour, condition="none"))
+        world.run(20)
+    assert ("meant to finish" in findings(world)["update-paused"].fix) is (behaviour == "finishes")
+
+
 def test_a_rejected_job_pauses_at_its_first_slot(world):
     for behaviour in ("finishes", "rejected"):
         deploy(world, world.spec("web", replicas=3, behaviour=behaviour, condition="none"))
@@ -126,6 +134,9 @@ def test_a_completed_update_names_the_old_version_until_it_is_gone(world, settin
     text = f"an old version still runs in 2 tasks: a new task {cause}"
     assert message(world) == f"update completed; {text}"
     assert findings(world)["old-version"].text == f"web is not up to date: {text}"
+    assert "0 of 2 tasks running (an old version still runs in 2" in describe_progress(
+        reported(world)
+    )
     with pytest.raises(PreconditionError, match=text):
         wait(world)
     world.agents.is_calm = True
