@@ -39,7 +39,15 @@ def slow_disks(world):
     world.run(CALM)
     checkpointing = rng.choice(slow)
     checkpointing.syncs_at = world.clock.now + round(3000 * seconds[checkpointing.host])
+    leader = world.leader()
     _change(world, "fourth")
+    faster = [
+        each
+        for each in world.managers
+        if 3 * seconds.get(each.host, 0) <= seconds[checkpointing.host]
+    ]
+    if leader is checkpointing and 2 * len(faster) > size and world.leader() in faster:
+        term += 1  # An election is quicker than the checkpoint, so the leader hands over once.
     assert _highest_term(world) == term <= first_term + rules.MAX_ELECTIONS, rules.ENDLESS_ELECTIONS
     if len(slow) < size:
         assert seconds.get(world.leader().host, 0) < NOTICEABLE, SLOW_LEADER
