@@ -67,8 +67,6 @@ def remember(host: Host, record: Record) -> None:
             if network in overlays and endpoint["IPAddress"]:
                 _keep_mac(settings, endpoint)
             addresses = [endpoint.get("IPAddress"), endpoint.get("GlobalIPv6Address")]
-            if network in node_local:
-                addresses = []  # the engine assigns them
             connections[name, network] = {
                 "Network": network,
                 "Container": name,
@@ -76,6 +74,7 @@ def remember(host: Host, record: Record) -> None:
                 "NetworkID": endpoint["NetworkID"],
                 "IDs": [key for key in names if names[key] == network != key],
                 "IsLocal": is_dropped,
+                "EngineAllocates": network in node_local,
                 "Addresses": [address for address in addresses if address],
             }
     record.attached = list(connections.values())
@@ -169,7 +168,8 @@ def _connect(host: Host, connection: dict[str, Any], *, is_ours: bool) -> str:
     if is_ours and not is_local and container["State"]["Running"]:
         if all(known["Name"] != network for known in docker.call("GET", "/networks")):
             return f"the network {network}"
-        if addresses := connection.get("Addresses"):
+        addresses = connection.get("Addresses")
+        if addresses and not connection.get("EngineAllocates"):
             host.daemon.local.PreferAddresses(
                 local_pb2.PreferAddressesRequest(
                     network_id=connection["NetworkID"], addresses=addresses

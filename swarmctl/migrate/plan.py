@@ -139,7 +139,7 @@ def announce(plan: Plan) -> Iterator[str]:
     if plan.config is not None:
         yield (
             "The containers on this host keep running. Their overlay networks and published ports"
-            " are down for about 5 s, or longer on an overloaded host. Open connections may break."
+            " are down for about 6 s, or longer on an overloaded host. Open connections may break."
         )
         yield (
             f"dockerd is killed and started again, which ends 'docker exec' and 'docker logs -f'."
@@ -168,7 +168,8 @@ def announce(plan: Plan) -> Iterator[str]:
             )
         yield (
             "Standalone containers keep running. They are off their attachable networks, and this"
-            " host's published ports are down, for about 10 s. Docker is not restarted."
+            " host's published ports are down, for about 10 s. On networks other than overlays,"
+            " they may get other addresses. Docker is not restarted."
         )
     yield from _announce_sockets(plan)
     yield from additions.announce(plan.additions)
