@@ -124,11 +124,6 @@ EXAMPLES = {
         seen([0, 0], "paused", "fails", message=OLD),
         seen([0, 0]),
     ),
-    "A new version crashes for a while": (
-        CRASH,
-        seen([0, 1], "paused", message=ONE_OLD),
-        seen([1, 1], "paused"),
-    ),
     "An update that ignores failures is repeated": (
         History(0, Settings(failure_action="continue"), (*NO_IMAGE.steps, Step(Action.UNCHANGED))),
         seen([0, 0], message=OLD),

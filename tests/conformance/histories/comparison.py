@@ -65,9 +65,7 @@ class Comparison:
             "the service does not settle": not ours.is_settled,
             "fewer tasks serve": len(ours.serving) < min(len(docker.serving), wanted),
             "too many tasks serve": len(ours.serving) > max(len(docker.serving), wanted),
-            "fewer tasks serve the spec's version": (
-                new < min(new_on_docker, wanted) and not self.has_paused_earlier
-            ),
+            "fewer tasks serve the spec's version": new < min(new_on_docker, wanted),
             "a release that works is rolled back": is_undone and self.is_deployed(docker),
             "the job runs less often": self.is_job and runs < min(runs_on_docker, wanted),
             "the spec's version runs less often": (
@@ -88,22 +86,6 @@ class Comparison:
             "the command is refused": ours.command == "is refused" != docker.command,
         }
         return next((harm for harm, is_found in harms.items() if is_found), "")
-
-    @property
-    def has_paused_earlier(self) -> bool:
-        """Whether a crash has paused both updates, and the slots that ours began have recovered.
-
-        Docker counts a task as running until it crashes, and meanwhile stops further replicas.
-        """
-        ours = self.ours
-        has_crashed = self.history.versions[ours.version].program is Program.NEEDS_DATABASE
-        begun = self.history.settings.parallelism or self.wanted(ours)
-        return (
-            has_crashed
-            and ours.state == self.docker.state == "paused"
-            and len(ours.serving) == self.wanted(ours)
-            and begun <= ours.serving.count(ours.version) < self.docker.serving.count(ours.version)
-        )
 
     @property
     def repeats_tolerantly(self) -> bool:

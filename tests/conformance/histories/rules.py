@@ -104,7 +104,6 @@ RULES = (
     Rule("A change itself replaces no task", {"state"}, _completes_without_replacing),
     Rule("A service changes while its update lacks a node", {"state", "command"}, _keeps_waiting),
     Rule("A service is scaled after a failed update", {"state", "command"}, _pauses_again),
-    Rule("A new version crashes for a while", {"serving"}, attrgetter("has_paused_earlier")),
     Rule(
         "An update that ignores failures is repeated",
         {"state", "command"},
