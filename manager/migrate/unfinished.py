@@ -47,12 +47,16 @@ def _undo_late_replacements(messages: Sequence[objects_pb2.Task]) -> list[object
     It then cancels its restart delays, and so moves the waiting tasks of a drained node. Return the
     tasks without the replacements, which never got a node.
     """
-    late = {task.slot for task in messages if task.slot and task.status.state == TaskState.NEW}
+    late = {
+        task.slot
+        for task in messages
+        if task.slot and task.status.state == types_pb2.TASK_STATE_NEW
+    }
     for task in messages:
-        is_replaced = task.slot in late and task.desired_state == TaskState.SHUTDOWN
-        if is_replaced and task.status.state == TaskState.READY:
+        is_replaced = task.slot in late and task.desired_state == types_pb2.TASK_STATE_SHUTDOWN
+        if is_replaced and task.status.state == types_pb2.TASK_STATE_READY:
             task.desired_state = types_pb2.TASK_STATE_READY
-    return [task for task in messages if task.status.state != TaskState.NEW]
+    return [task for task in messages if task.status.state != types_pb2.TASK_STATE_NEW]
 
 
 def explain_update(service: Service, tasks: Sequence[objects_pb2.Task]) -> tuple[str, str]:
