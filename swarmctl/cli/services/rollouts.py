@@ -44,7 +44,9 @@ def describe_progress(report: RolloutReport) -> str:
         return report.message
     if 0 < report.wanted == report.finished:
         return "finished"
-    details = [describe_old_version(report.old_version.tasks)] if report.old_version else []
+    details = []
+    if report.old_version and report.last_failure:  # The count alone would read like an outage.
+        details.append(describe_old_version(report.old_version.tasks))
     wait = report.wait
     if wait is not None and wait.cause not in _ROUTINE:
         details.append(wait.text + _until(wait.until))
