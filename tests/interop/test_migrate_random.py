@@ -197,7 +197,9 @@ def deploy(swarm: DockerSwarm, design: Design, folder) -> None:
     for service in design.services:
         swarm.service(service.name, "--update-parallelism=0", "--restart-delay=1s", *service.flags)
     if design.has_old_jobs:
-        swarm.service("job", "--mode=replicated-job", command=["echo"])
+        # Docker numbers a job's first slot 0, whose history is counted for each node.
+        pinned = f"--constraint=node.hostname=={design.hosts[-1]}"
+        swarm.service("job", "--mode=replicated-job", pinned, command=["echo"])
 
         def completed():
             return docker("service", "ps", "--format={{.CurrentState}}", "job").count("Complete")
