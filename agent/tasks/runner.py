@@ -37,9 +37,9 @@ CLEANUP_SECONDS: Final = 60.0
 """Interval between searches for stray containers, which also follow each engine outage."""
 
 QUIET_CLEANUP_ROUNDS: Final = 10
-"""While no task ends, only one in so many searches takes place.
+"""Number of those intervals between two searches while no task ends.
 
-Listing its containers is most of the work that an idle node causes in the engine.
+Listing the containers is most of the work that an idle node causes in the engine.
 """
 
 ADOPT_SECONDS: Final = 10.0

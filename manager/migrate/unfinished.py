@@ -42,10 +42,10 @@ def keep_restart_delays(view: View, service: Service, messages: Sequence[objects
 
 
 def _undo_late_replacements(messages: Sequence[objects_pb2.Task]) -> list[objects_pb2.Task]:
-    """Let tasks wait again that Docker's manager has replaced while it was stopping.
+    """Restore the waiting tasks that Docker's manager replaced during its shutdown.
 
-    It then cancels its restart delays, and so moves the waiting tasks of a drained node. Return the
-    tasks without the replacements, which never got a node.
+    A stopping manager cancels its restart delays, and so replaces the waiting tasks of a drained
+    node. Return all tasks except the new ones, which never got a node.
     """
     late = {
         task.slot

@@ -166,7 +166,9 @@ class Update:
         if old.status.state is not TaskState.RUNNING:
             return False
         state = head.status.state
-        return state is TaskState.REJECTED or (state is TaskState.FAILED and _is_checked(head))
+        return state is TaskState.REJECTED or (
+            state is TaskState.FAILED and _has_health_check(head)
+        )
 
     def must_retry(self, slot: Slot) -> bool:
         """Return whether a slot failed in an earlier update, which this one resumes."""
@@ -238,7 +240,7 @@ class Update:
         return state.update == self._id or state.settled_at is None
 
 
-def _is_checked(task: Task) -> bool:
+def _has_health_check(task: Task) -> bool:
     """Return whether a task's spec has a health check. Managers do not know that of its image."""
     return container_of(task.spec).healthcheck.test[:1] not in ([], ["NONE"])
 
