@@ -1,5 +1,6 @@
 """The scheduler under random updates and faults; ``make soak SCHEDULER=1`` runs more seeds."""
 
+import shutil
 import subprocess
 from dataclasses import replace
 from functools import partial
@@ -205,7 +206,10 @@ for seed in range(8, 1000, 10):
 @pytest.mark.release
 def test_the_checks_find_the_waits_of_release_0_5(tmp_path):
     release = Release.extract("30a853f2", tmp_path / "release")
+    # The checks import constants from these modules, which that release lacks.
+    for module in ("swarm/util/durations.py", "swarm/settings/compose.py"):
+        shutil.copy(PROJECT / module, release.source / module)
     command = [*release.python, "-c", _COLLECT_FAILURES, PROJECT / "tests"]
-    failures = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    failures = subprocess.check_output(command, text=True)
     for rule in ("an update never ends", waits.SILENT, waits.UNTRUE):
         assert rule in failures
