@@ -44,7 +44,7 @@ def rules(site: Cluster, host: str, family: str, hook: str, *lines: str) -> Iter
     table = f"{family} foreign"
     commands = [
         f"add table {table}",
-        f"add chain {table} drops {{ type filter hook {hook} priority 0; }}",
+        f"add chain {table} drops {{ type filter hook {hook} priority filter; }}",
         *(f"add rule {table} drops {line}" for line in lines),
     ]
 

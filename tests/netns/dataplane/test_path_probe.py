@@ -42,7 +42,7 @@ def test_the_search_for_due_probes_finds_new_nodes(world: Overlay, network: Any)
     switch, nodes = world.switched(net, v6=False)
     switch.sh(
         "nft add table bridge small; nft 'add chain bridge small f "
-        "{ type filter hook forward priority 0; }'; "
+        "{ type filter hook forward priority -200; }'; "
         "nft add rule bridge small f meta length gt 1402 drop"
     )
     for number, node in enumerate(nodes, 2):
@@ -65,7 +65,7 @@ def test_the_mtu_follows_the_path(world: Overlay, network: Any, v6: bool) -> Non
         assert node.plane.stats().path_mtu == 0
     site.switch.sh(
         "nft add table bridge small; nft 'add chain bridge small f "
-        "{ type filter hook forward priority 0; }'; "
+        "{ type filter hook forward priority -200; }'; "
         "nft add rule bridge small f meta length gt 1402 drop"
     )
     assert site.a.ping("10.0.1.3", size=default, timeout=0.2) == 0
@@ -151,7 +151,7 @@ def test_a_burst_of_loss_changes_nothing(world: Overlay, network: Any, lost: str
     site = ProbedNodes(world, network)
     site.probe()
     site.switch.sh(
-        "nft 'table bridge burst { chain f { type filter hook forward priority 0; "
+        "nft 'table bridge burst { chain f { type filter hook forward priority -200; "
         "ip saddr 192.0.2.1"
         f" udp dport 4789 ip length >= 178 numgen inc mod 1000000 {lost} drop; }}; }}'"
     )

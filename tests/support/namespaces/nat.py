@@ -13,8 +13,9 @@ def translate(switch: Any, node: Any, port: str, *, public: str) -> None:
     The node also answers ARP for it.
     """
     local = node.vtep
+    # On Linux 6.1 with br_netfilter, IP packets skip a bridge's forward chains of priority 0.
     switch.sh(
-        f"nft 'table bridge nat{port} {{ chain c {{ type filter hook forward priority 0; "
+        f"nft 'table bridge nat{port} {{ chain c {{ type filter hook forward priority -200; "
         f"iifname {port} ip saddr {local} ip saddr set {public}; "
         f"oifname {port} ip daddr {public} ip daddr set {local}; }}; }}'"
     )
