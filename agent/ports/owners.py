@@ -192,6 +192,8 @@ class PortOwners:
         """Return whether a port waits for something that a scan of the listeners does not show."""
         entry = self._entries[port]
         status = entry.status
+        if status.state is State.FREE:  # no service wants it, whoever else has it
+            return False
         if status.owner is None and not status.task_services:
             return self._has_container(*port) != (status.state is State.HOST_MODE)
         return len(entry.sockets) < len(status.sockets())

@@ -232,6 +232,11 @@ def test_a_port_has_one_owner_after_every_event(site, protocol, seed):
     History(site, protocol).run(COMMON_EVENTS + events)
 
 
+def test_a_service_is_removed_while_a_container_has_its_port(site):
+    contest = [("start_user", "container"), ("deploy", "open", "mesh"), ("remove",)]
+    History(site, "tcp").run([*contest, ("stop_user",), *SERVE])
+
+
 def test_a_stub_resolver_can_start_after_a_dns_service(site):
     site.serve("open", "udp", [53])
     assert site.host.listen("resolver", "udp", RESOLVER, 53)
