@@ -116,7 +116,9 @@ def address_labels(service: Json, report: Report) -> dict[str, str]:
 def name_labels(project: Project, key: str) -> dict[str, str]:
     """Return the label that gives tasks the default names of containers, such as ``shop-web-1``."""
     service = project.services[key]
-    if "container_name" in service or "network_mode" in service:
+    # Compose's links also provide the default name of a container that has another one.
+    is_renamed = "container_name" in service and not _link_aliases(project, key)
+    if is_renamed or "network_mode" in service:
         return {}
     return {compose.CONTAINER_NAME: f"{project.name}-{key}"}
 
@@ -124,12 +126,18 @@ def name_labels(project: Project, key: str) -> dict[str, str]:
 def _names(project: Project, key: str) -> set[str]:
     service = project.services[key]
     names = {key, service.get("container_name", ""), service.get("hostname", "")}
+    return {name for name in names | _link_aliases(project, key) if name and "{{" not in name}
+
+
+def _link_aliases(project: Project, key: str) -> set[str]:
+    """Return the names by which other services link to a service."""
+    aliases = set()
     for other in project.services.values():
         for link in other.get("links", ()):
             target, _, alias = link.partition(":")
             if target == key:
-                names.add(alias)
-    return {name for name in names if name and "{{" not in name}
+                aliases.add(alias or key)
+    return aliases
 
 
 def _fixed_addresses(settings: Json | None) -> list[str]:

@@ -14,7 +14,7 @@ from swarm.client import Client
 from swarm.docker.convert import Json
 from swarm.errors import NotFoundError, SwarmError
 from swarm.images.inspection import inspect_image
-from swarm.images.reference import Reference, is_swarm_image, parse
+from swarm.images.reference import Reference, is_swarm_image, match, parse
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.printing.output import print_warning
@@ -283,6 +283,16 @@ class Images:
         except NotFoundError:
             return None
 
+    def _inspect_local(self, key: str) -> Json | None:
+        """Describe this node's copy of a service's image, if it has one."""
+        name = self._local_name(key)
+        if reference := match(name):
+            try:
+                name = self._local_copy(reference)
+            except SwarmError:
+                return None
+        return self._inspect(name)
+
     def _push(self, key: str) -> PinnedImage | None:
         """Push a service's image from this node's engine once. Return None if that lacks it."""
         image = self.project.image_of(key)
@@ -299,14 +309,13 @@ class Images:
         pinned = self._pinned.get(service.key, PinnedImage(name))
         reference = pinned.reference
         can_gain = can_gain_volumes(service, reference, self.cluster)
-        local_name = self._local_name(service.key)
-        image = self._inspect(local_name)
+        image = self._inspect_local(service.key)
         if image is None and can_gain and not self.dry_run:
             # The engine tells an image's volumes only once it has the image.
             node = self.cluster.nodes[self.cluster.node_id]
             if pinned.is_in_registry and is_available(node) and may_run_on(service.spec, node):
                 compose.pull(service.key)
-                image = self._inspect(local_name)
+                image = self._inspect_local(service.key)
             if image is None and not local_data(service.spec):
                 print_warning(
                     f"service {service.key}: this node lacks its image, and cannot tell whether"

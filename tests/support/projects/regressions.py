@@ -46,6 +46,10 @@ REGRESSIONS: dict[str, Case] = {
         for content in ("first", "second")
     ],
     "link": [{"services": {"db": {}, "web": {"links": ["db:upstream"]}}}],
+    "link to a named container": [
+        {"services": {"db": {"container_name": "legacy"}, "web": {"links": ["db"]}}}
+    ],
+    "pushed image without the volume": [*_one_service(image="probe:volume"), *_one_service()],
     "owner and mode of files": [
         {
             "services": {
