@@ -74,6 +74,8 @@ def _links(project: Project) -> dict[str, set[str]]:
             target, _, alias = link.partition(":")
             if alias not in {"", target} and target in project.services:
                 targets[alias].add(target)
+            if "container_name" in project.services.get(target, {}):
+                targets[f"{project.name}-{target}-1"].add(target)
     return targets
 
 
