@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import json
 import re
+from functools import partial
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -46,7 +47,7 @@ _NEVER: Final = "0001-"
 async def stats(call: Call) -> Response | StreamResponse:
     is_stream = "stream" not in call.query or call.flag("stream")
     container = _Container(call)
-    if not is_stream or call.flag("one-shot"):  # The engine refuses a stream of one shot.
+    if not is_stream:
         response = await call.ask_engine(patient=True)
         if response.status == 200:
             response.body = await container.complete(response.body)
@@ -54,11 +55,17 @@ async def stats(call: Call) -> Response | StreamResponse:
     response = await container.inspect()
     if response.status != 200:
         return response
+    open_stream = partial(call.engine.lines, call.version, f"{container.path}/stats", call.query)
+    if call.flag("one-shot"):  # Docker 28 refuses this for a stream, and Docker 29 ignores it.
+        try:
+            async with contextlib.aclosing(open_stream()) as samples:
+                await anext(samples, None)
+        except EngineError:
+            return await call.ask_engine()  # for the engine's own error response
 
     async def produce(write: Write) -> None:
-        samples = call.engine.lines(call.version, f"{container.path}/stats", call.query)
         with contextlib.suppress(EngineError):  # The container has just been removed.
-            async with contextlib.aclosing(samples):
+            async with contextlib.aclosing(open_stream()) as samples:
                 async for sample in samples:
                     await write(await container.complete(sample))
 
