@@ -28,6 +28,12 @@ fails() {
   else echo "$output"; fi
 }
 
+# by_engine OLD NEW: print NEW from Docker 29 on, and otherwise OLD. This is for what the engine itself has changed.
+by_engine() {
+  [[ $(dockerd --version) =~ [0-9]+ ]]
+  if ((BASH_REMATCH[0] < 29)); then echo "$1"; else echo "$2"; fi
+}
+
 # eventually COMMAND...: repeat it until it succeeds, and print its last output.
 eventually() {
   local output deadline=$((SECONDS + PATIENCE)) tenths=1

@@ -279,4 +279,7 @@ def _start_remapped(engine: DockerEngine) -> None:
     ranges.write_text("nobody:500000:65536\nnogroup:500000:65536\n")
     for path in ("/etc/subuid", "/etc/subgid"):  # in the engine's own mount namespace
         subprocess.run(engine.within(["mount", "--bind", str(ranges), path]), check=True)
-    engine.start("--userns-remap", "nobody:nogroup")
+    flags = ["--userns-remap", "nobody:nogroup"]
+    if major_version("dockerd") >= 29:  # which remaps users only with the classic image store
+        flags += ["--feature=containerd-snapshotter=false", "--storage-driver=vfs"]
+    engine.start(*flags)
