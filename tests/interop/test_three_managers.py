@@ -117,10 +117,8 @@ def test_the_leader_dies_and_engines_go_on(trio: Mixed, overlay: str) -> None:
             trio.idle(alive[0], "ours", overlay)
             trio.eventually_pings("d1", "still", "ours")
             trio.cluster.swarm(after, "node", "update", "--availability", "drain", "d2")
-            refused = trio[ENGINES[1]].attempt(
-                "run", "--rm", "--network", overlay, "overswarm/busybox", "echo"
-            )
-            assert "drain" in refused.stderr
+            trio.idle("d2", "drained", overlay)  # a drain concerns only services
+            trio.eventually_pings("d2", "drained", "ours")
             trio.cluster.swarm(after, "node", "update", "--availability", "active", "d2")
         finally:
             lab.start(dead)

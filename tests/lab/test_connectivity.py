@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 
-from swarmctl.lab.processes import wait_until
+from swarmctl.diagnose import echo
+from swarmctl.lab.processes import find_module, processes_of, send_signal, start_time, wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
@@ -44,6 +47,17 @@ def assert_nothing_is_left(cluster: Cluster) -> None:
         seconds=20,
         what="ended containers remain",
     )
+
+
+def container_process(lab, host):
+    """Return the ID of the test container's process, which is a child of its monitor."""
+    program = Path(echo.__file__).read_bytes()
+    for pid in processes_of(lab.state, host):
+        with contextlib.suppress(OSError):
+            for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+                if program in Path(f"/proc/{child}/cmdline").read_bytes():
+                    return int(child)
+    raise AssertionError(f"no test container runs on {host}")
 
 
 def test_all_pairs(five: Cluster) -> None:
@@ -94,7 +108,9 @@ def test_an_interrupted_command_cleans_up(five: Cluster) -> None:
 
 
 @pytest.mark.release
-def test_a_node_that_dies_meanwhile_does_not_hide_the_results() -> None:
+@pytest.mark.parametrize("has_keeper", [True, False])
+def test_a_node_that_dies_meanwhile_does_not_hide_the_results(has_keeper) -> None:
+    """A keeper that outlives its daemon stops the test container. Otherwise, there is a warning."""
     with clean_lab("dies") as lab:
         lab.up(managers=1, workers=1)
         assert lab.run("w1", "nft", BLOCK_VXLAN).returncode == 0  # so that the tests take a while
@@ -104,11 +120,15 @@ def test_a_node_that_dies_meanwhile_does_not_hide_the_results() -> None:
         ) as command:
             assert command.stderr is not None
             assert any(line.startswith("==> Testing") for line in command.stderr)
+            container = container_process(lab, "w1")
             lab.kill("w1")
+            if not has_keeper:
+                send_signal(find_module(lab.state, "w1", "agent.keeper_main"), signal.SIGKILL)
             output, errors = command.communicate(timeout=240)
         assert output, errors
         assert json.loads(output)[0]["Results"]
-        assert "a test container may still be running on w1" in errors
+        assert bool(start_time(container)) is not has_keeper
+        assert ("a test container may still be running on w1" in errors) is not has_keeper
         lab.start("w1")
         cluster = Cluster(lab)
         wait_until(

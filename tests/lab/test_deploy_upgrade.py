@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
-from support.lab.releases import LAST, SIXTH, Release, upgrade
+from support.lab.releases import LAST, SEVENTH, SIXTH, Release, upgrade
 from support.waiting import eventually
 
 from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
@@ -40,8 +40,8 @@ configs: {{script: {{file: script}}}}
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("commit", [SIXTH, LAST], ids=["sixth", "last"])
-def test_no_data_moves_and_restarts_are_explained(tmp_path, commit):
+@pytest.mark.parametrize(("commit", "restarts"), [(SIXTH, 2), (SEVENTH, 1), (LAST, 0)])
+def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
     release = Release.extract(commit, tmp_path / commit)
     (tmp_path / "compose.yaml").write_text(SHOP)
     (tmp_path / "script").write_text("#!/bin/sh\n")
@@ -65,19 +65,21 @@ def test_no_data_moves_and_restarts_are_explained(tmp_path, commit):
             return cluster.attempt("m1", "service", "exec", "shop_db", "cat", "/data/starts").stdout
 
         try:
-            cluster.swarm("m1", "node", "update", "--availability", "pause", "m1")
+            if commit != LAST:  # which already ties the services with VIRTUAL_HOST to m1
+                cluster.swarm("m1", "node", "update", "--availability", "pause", "m1")
             release.swarm(lab, "m1", *words)
             cluster.swarm("m1", "node", "update", "--availability", "active", "m1")
             before = {name: tasks(name) for name in ("db", "migrate", "web")}
 
-            upgrade(lab, "m1")  # The worker, which has the data, still runs the old release.
+            upgrade(lab, "m1")  # The worker still runs the old release.
             lab.await_ready("m1", 2)
             plan = deploy()
-            assert "runs only on m1: another program finds site by VIRTUAL_HOST" in plan
+            if commit != LAST:
+                assert "runs only on m1: another program finds site by VIRTUAL_HOST" in plan
             if commit == SIXTH:
                 assert "restart service shop_tool changes configs" in plan
                 assert "the config script is executable, like its file" in plan
-            assert plan.count("restart service") == (2 if commit == SIXTH else 1)
+            assert plan.count("restart service") == restarts
             assert {name: tasks(name) for name in before} == before
             assert deploy().count("keep ") == 5
 

@@ -187,6 +187,7 @@ def test_the_doctor_and_a_metric_name_what_is_stalled(managers: Cluster) -> None
     lab = managers.lab
     leader = leader_of(lab, "m1")
     healthy, third = others(leader)
+    third_id = node_id(managers, third)  # a host that has joined again is listed twice
     pids = lab.kill(leader, number=0, manager_only=True)
 
     def scrape() -> str:
@@ -215,7 +216,7 @@ def test_the_doctor_and_a_metric_name_what_is_stalled(managers: Cluster) -> None
             await_writes(ledger, 10)
         assert leader_of(lab, leader) != leader
         assert_named("disk", "its disk does not complete a write")
-        assert "quorum" in lab.run(healthy, "swarm", "node", "demote", third).stderr
+        assert "quorum" in lab.run(healthy, "swarm", "node", "demote", third_id).stderr
     await_managers(lab, leader, 3)
     with suspended(pids):
         assert_named("manager", "its manager process does not answer")

@@ -295,6 +295,29 @@ def test_a_volume_moves_as_the_manual_describes(site):
     assert site.shell(f"swarm service exec shop_db cat {DATA}/mark").stdout == "moved\n"
 
 
+@pytest.mark.release
+def test_a_replica_returns_to_its_data_as_the_manual_describes(site):
+    def files():
+        return site.shell("swarm service exec stray ls /data || true").stdout.split()
+
+    site.shell(
+        "swarm service create --name stray --mount source=stray,target=/data --stop-signal KILL"
+        " --env 'NODE={{.Node.Hostname}}' --constraint node.hostname==w1 --image busybox"
+        " -- sh -c 'echo >/data/$NODE; exec sleep 1000'"
+    )
+    eventually(files, ["w1"])
+    site.shell("swarm service exec stray sh -c 'echo >/data/rows'")
+    site.shell(
+        "swarm service update stray"
+        " --constraint-rm node.hostname==w1 --constraint-add node.hostname==m1"
+    )
+    eventually(files, ["m1"])
+    site.shell("swarm service update stray --constraint-rm node.hostname==m1")
+    site.shell(example("return-to-data").replace("shop_db", "stray"))
+    eventually(files, ["rows", "w1"])
+    site.shell("swarm service rm stray")
+
+
 def test_a_project_is_removed_with_its_volumes_as_the_manual_describes(site, tmp_path):
     (tmp_path / "compose.yaml").write_text(
         "services: {app: {image: busybox, pull_policy: never, deploy: {replicas: 0},"

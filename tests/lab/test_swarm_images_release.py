@@ -87,7 +87,7 @@ def test_memory_stays_flat_with_an_image_of_two_gigabytes(tmp_path, record_prope
     assert max(growth.values()) <= MAX_GROWTH_MIB
 
 
-def test_a_leader_without_images_avoids_the_nodes_with_its_release(tmp_path):
+def test_tasks_avoid_a_manager_whose_release_has_no_images(tmp_path):
     release = Release.extract(FIFTH, tmp_path / "release")
     with engine_lab("oimg") as lab:
         cluster = Cluster(lab)
@@ -95,7 +95,7 @@ def test_a_leader_without_images_avoids_the_nodes_with_its_release(tmp_path):
             lab.build(["m1", "m2"])
         upgrade(lab, "m2")
         with engine_with(lab, "m1", "containerd"), engine_with(lab, "m2", "containerd"):
-            lab.form(["m1", "m2"])
+            lab.form(["m2", "m1"])  # The old release would not admit the current one.
             pushed = cluster.attempt("m2", "image", "push", IMAGE)
             assert "manager m1 has no copy yet: it runs Overswarm 0.4.0" in pushed.stderr
             cluster.swarm(
