@@ -14,7 +14,7 @@ from swarm.model import NodeState
 from swarm.reports.facts import NodeFacts, NodeQuestion, Question, StallsQuestion
 from swarm.reports.rollout import RolloutReport
 from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.text import natural
 
 QUICK_TIMEOUT: Final = 4.0
@@ -56,15 +56,27 @@ def with_answers(facts: ClusterFacts, nodes: Nodes) -> ClusterFacts:
     errors: dict[str, str] = {}
     skews: dict[str, int] = {}
     absent = {node.id for node in nodes.all if node.status.state is not NodeState.READY}
-    for answer in nodes.ask(Question(node=NodeQuestion()), timeout=QUICK_TIMEOUT):
+
+    def record(answer: Answer) -> None:
         own = answer.facts.node
         if own is not None:
+            errors.pop(answer.node, None)
             answers[answer.node] = own
             skews[answer.node] = _skew(own.time or 0, start, time.time_ns())
         elif not answer.unasked and answer.node_id not in absent:
             errors[answer.node] = answer.error
+
+    question = Question(node=NodeQuestion())
+    for answer in nodes.ask(question, timeout=QUICK_TIMEOUT):
+        record(answer)
+    responsive = [answer for answer in stall_answers if not answer.error]
+    stalls = {answer.node: answer.facts.stalls for answer in responsive if answer.facts.stalls}
+    # An agent that responds and has no stalled part is only slow, so it gets more time.
+    slow = [each.node_id for each in responsive if each.node in errors and each.node not in stalls]
+    if slow:
+        for answer in nodes.ask(question, *slow):
+            record(answer)
     answers = {name: answers[name] for name in sorted(answers, key=natural)}
-    stalls = {answer.node: answer.facts.stalls for answer in stall_answers if answer.facts.stalls}
     return replace(facts, answers=answers, errors=errors, skews=skews, stalls=stalls)
 
 
