@@ -41,8 +41,6 @@ LAST = (
     "test_encrypted_ingress",
 )
 """These start gRPC's threads in pytest, which the other tests fork."""
-REAL_TIME = ("half_migrated",)
-"""These have their timeouts and heartbeat period for the real clock."""
 RELEASES = {
     "previous_release": releases.LAST,
     "release_without_encrypted_cache": releases.EIGHTH,
@@ -143,7 +141,7 @@ def _boot(session: pytest.Session) -> Results:
         share=share,
         environment={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "OVERSWARM_GUEST": "1"},
         timeout=TIMEOUT,
-        slow_clock=not any(item.path.stem in REAL_TIME for item in items),
+        slow_clock=True,
     )
     figures = [f"guest: {result.seconds:.0f} s"]
     if os.environ.get("OVERSWARM_GUEST_OUTPUT"):

@@ -24,7 +24,7 @@ PORTS = {"m1": 8001, "w1": 8002}
 def test_addresses_the_mesh_and_encryption_work_across_both_kinds_of_nodes(monkeypatch) -> None:
     monkeypatch.setattr("swarm.client.CALL_TIMEOUT", CALL_SECONDS)
     prepare_kernel()
-    init = ("--dispatcher-heartbeat", "60s")
+    init = ("--dispatcher-heartbeat", "12s")
     with docker_swarm("half", managers=("m1",), workers=("w1",), init=init) as swarm:
         lab = swarm.mixed.cluster.lab
         sides = Sides(lab, swarm.mixed.engines)
