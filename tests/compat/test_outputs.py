@@ -15,18 +15,18 @@ from pathlib import Path
 
 import pytest
 from support.lab.labs import clean_lab
-from support.lab.releases import EIGHTH, FIFTH, FOURTH, LAST, SEVENTH, SIXTH, THIRD, Release
+from support.lab.releases import LAST, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, Release
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 RELEASES = {
-    "0.2": THIRD,
-    "0.3": FOURTH,
-    "0.4": FIFTH,
-    "0.5": SIXTH,
-    "0.6": SEVENTH,
-    "0.7": EIGHTH,
+    "0.2": V0_2,
+    "0.3": V0_3,
+    "0.4": V0_4,
+    "0.5": V0_5,
+    "0.6": V0_6,
+    "0.7": V0_7,
     "0.8": LAST,
 }
 RECORD = os.environ.get("RECORD", "")

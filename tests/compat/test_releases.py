@@ -14,15 +14,15 @@ from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.lab.mesh_connections import open_connections
 from support.lab.releases import (
-    EIGHTH,
-    FIFTH,
-    FIRST,
-    FOURTH,
     LAST,
-    SECOND,
-    SEVENTH,
-    SIXTH,
-    THIRD,
+    V0_1,
+    V0_1_INITIAL,
+    V0_2,
+    V0_3,
+    V0_4,
+    V0_5,
+    V0_6,
+    V0_7,
     Release,
     source_of,
     upgrade,
@@ -33,18 +33,18 @@ from swarmctl.lab.processes import processes_of, wait_until
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(400)]
 
 LOG_FORMATS = {
-    FIRST: 0,
-    SECOND: 0,
-    THIRD: 1,
-    FOURTH: 2,
-    FIFTH: 3,
-    SIXTH: 4,
-    SEVENTH: 4,
-    EIGHTH: 4,
+    V0_1_INITIAL: 0,
+    V0_1: 0,
+    V0_2: 1,
+    V0_3: 2,
+    V0_4: 3,
+    V0_5: 4,
+    V0_6: 4,
+    V0_7: 4,
     LAST: 4,
 }
 """The highest log format that the tests make each release write."""
-EARLIER = (SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
+EARLIER = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7)
 """The releases before the last one that have backups."""
 
 SERVER = (
@@ -57,7 +57,7 @@ SERVER = (
 
 @pytest.fixture(scope="module")
 def first(tmp_path_factory):
-    return Release.extract(FIRST, tmp_path_factory.mktemp("release") / FIRST)
+    return Release.extract(V0_1_INITIAL, tmp_path_factory.mktemp("release") / V0_1_INITIAL)
 
 
 def stored(swarm, node_name: str = "w1") -> dict:
@@ -149,7 +149,7 @@ def populate(release: Release, lab) -> dict:
     release.swarm(
         lab, "w1", "run", "-d", "--name", "box", "--network", "blue", "-p", "9000:8000", *SERVER
     )
-    if release.commit == FIRST:  # it has no built-in scheduler
+    if release.commit == V0_1_INITIAL:  # it has no built-in scheduler
         with background(lab, *release.python, *example(release, lab, "web")):
             await_running(old, "web", 2)
     await_running(old, "web", 2)
@@ -290,14 +290,14 @@ def test_a_running_cluster_is_upgraded_and_restored(commit, backup, tmp_path):
         cluster = Cluster(lab)
         new = partial(cluster.swarm, "m1")
         # The routing mesh of 0.3.0 translated connections differently.
-        mesh_hosts = ("m1", "w1") if commit == FOURTH else ()
+        mesh_hosts = ("m1", "w1") if commit == V0_3 else ()
         with open_connections(lab, mesh_hosts, before["ports"][0]):
             for host in ("m1", "w1"):
                 upgrade(lab, host)
             lab.await_ready("m1", 2)
         assert cluster.eventually_fetches("m1", "blue", "http://box:8000/hostname")
         assert stored(new) == before
-        if commit == SECOND:  # it has no fast path, and starting one could drop packets
+        if commit == V0_1:  # it has no fast path, and starting one could drop packets
             assert "that ran before the upgrade" in cluster.swarm("w1", "info")
         check_scheduling(release, new, "w1")
 

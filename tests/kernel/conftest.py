@@ -43,8 +43,8 @@ LAST = (
 """These start gRPC's threads in pytest, which the other tests fork."""
 RELEASES = {
     "previous_release": releases.LAST,
-    "release_without_encrypted_cache": releases.EIGHTH,
-    "release_without_esp_in_udp": releases.FOURTH,
+    "release_without_encrypted_cache": releases.V0_7,
+    "release_without_esp_in_udp": releases.V0_3,
 }
 """The commit that each fixture provides. Building a release in the guest would take minutes."""
 
@@ -295,13 +295,13 @@ def previous_release(tmp_path_factory: pytest.TempPathFactory) -> releases.Relea
 @pytest.fixture
 def release_without_encrypted_cache(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
     """Release 0.7.0, the last one whose fast path leaves out encrypted networks."""
-    return _unpack(releases.EIGHTH, tmp_path_factory.mktemp("release"))
+    return _unpack(releases.V0_7, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture
 def release_without_esp_in_udp(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
     """Release 0.3.0, the last one that has only Docker's format."""
-    return _unpack(releases.FOURTH, tmp_path_factory.mktemp("release"))
+    return _unpack(releases.V0_3, tmp_path_factory.mktemp("release"))
 
 
 def _unpack(commit: str, source: Path) -> releases.Release:

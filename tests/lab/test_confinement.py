@@ -12,7 +12,7 @@ import pytest
 from support.docker.docker_clients import DockerLab
 from support.lab import confinement_probe
 from support.lab.labs import clean_lab
-from support.lab.releases import FOURTH, Release, upgrade
+from support.lab.releases import V0_3, Release, upgrade
 from support.waiting import eventually
 
 from swarm.linux import libc
@@ -57,7 +57,7 @@ def volumes(tmp_path):
 def old_host(tmp_path, volumes):
     """A lab with the last release, and an engine that sees the volumes."""
     require_engine()
-    release = Release.extract(FOURTH, tmp_path / "release")
+    release = Release.extract(V0_3, tmp_path / "release")
     with clean_lab("conf") as lab:
         with release.daemons():
             lab.build(["m1"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
-from support.lab.releases import LAST, SEVENTH, SIXTH, Release, upgrade
+from support.lab.releases import LAST, V0_5, V0_6, Release, upgrade
 from support.waiting import eventually
 
 from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
@@ -40,7 +40,7 @@ configs: {{script: {{file: script}}}}
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("commit", "restarts"), [(SIXTH, 2), (SEVENTH, 1), (LAST, 0)])
+@pytest.mark.parametrize(("commit", "restarts"), [(V0_5, 2), (V0_6, 1), (LAST, 0)])
 def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
     release = Release.extract(commit, tmp_path / commit)
     (tmp_path / "compose.yaml").write_text(SHOP)
@@ -76,7 +76,7 @@ def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
             plan = deploy()
             if commit != LAST:
                 assert "runs only on m1: another program finds site by VIRTUAL_HOST" in plan
-            if commit == SIXTH:
+            if commit == V0_5:
                 assert "restart service shop_tool changes configs" in plan
                 assert "the config script is executable, like its file" in plan
             assert plan.count("restart service") == restarts
@@ -84,7 +84,7 @@ def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
             assert deploy().count("keep ") == 5
 
             plan = deploy("RELEASE=2")
-            assert ("on w1 (Docker or an older release)" in plan) is (commit == SIXTH)
+            assert ("on w1 (Docker or an older release)" in plan) is (commit == V0_5)
             eventually(starts, "start\nstart\n")
         finally:
             destroy_engines(engines.values())

@@ -12,7 +12,7 @@ from support.docker.docker_clients import docker_lab
 from support.lab.cluster import PROGRAM, Cluster
 from support.lab.discovery import NETWORK_SETTINGS
 from support.lab.labs import clean_lab
-from support.lab.releases import SECOND, Release, downgrade, upgrade
+from support.lab.releases import V0_1, Release, downgrade, upgrade
 from support.waiting import eventually
 
 from swarm.errors import SwarmError
@@ -321,7 +321,7 @@ def test_a_fixed_address_leaves_a_lost_node(hosts):
 @pytest.mark.release
 @pytest.mark.timeout(400)
 def test_a_worker_that_lacks_the_features(tmp_path):
-    release = Release.extract(SECOND, tmp_path / SECOND)
+    release = Release.extract(V0_1, tmp_path / V0_1)
     create = ("service", "create", "-d", "--name", "web", "-p", "127.0.0.1:8080:8080", *WEB)
     with clean_lab("gate") as lab:
         with release.daemons():

@@ -13,7 +13,7 @@ from support.application.images import Blob
 from support.docker.image_stores import engine_with, large_layer, load
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
-from support.lab.releases import FIFTH, Release, upgrade
+from support.lab.releases import V0_4, Release, upgrade
 from support.waiting import eventually
 
 from swarmctl.lab import processes
@@ -88,7 +88,7 @@ def test_memory_stays_flat_with_an_image_of_two_gigabytes(tmp_path, record_prope
 
 
 def test_tasks_avoid_a_manager_whose_release_has_no_images(tmp_path):
-    release = Release.extract(FIFTH, tmp_path / "release")
+    release = Release.extract(V0_4, tmp_path / "release")
     with engine_lab("oimg") as lab:
         cluster = Cluster(lab)
         with release.daemons():

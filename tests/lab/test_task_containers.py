@@ -16,7 +16,7 @@ import pytest
 from support.application.etcd import etcd_image
 from support.docker.docker_clients import DockerLab
 from support.lab.labs import clean_lab
-from support.lab.releases import SECOND, Release, stop, upgrade
+from support.lab.releases import V0_1, Release, stop, upgrade
 from support.waiting import eventually
 
 from swarmctl.lab.engine import DockerEngine, destroy_engines, require_engine, start_engines
@@ -484,7 +484,7 @@ def test_tasks_of_the_last_release_keep_running(swarm: Swarm, tmp_path: Path) ->
     swarm.docker("swarm", "leave", host="w1")
     swarm.docker("node", "rm", "-f", "w1")
     stop(lab, "w1")
-    with Release.extract(SECOND, tmp_path / "old").daemons():
+    with Release.extract(V0_1, tmp_path / "old").daemons():
         lab.start("w1")
     lab.join("w1", swarm.address("m1"), lab.tokens("m1")["worker"])
     swarm.docker(

@@ -10,7 +10,7 @@ from types import ModuleType
 
 import pytest
 from sim.dataplane.test_esp_links import Cluster, simulate
-from support.lab.releases import FIFTH, PROJECT
+from support.lab.releases import PROJECT, V0_4
 from unit.dataplane.conftest import make_key
 
 from agent.dataplane.plan.esp_keys import derive
@@ -19,7 +19,7 @@ from agent.networks.esp_announcements import decode_untrusted, encode
 
 pytestmark = pytest.mark.filterwarnings("ignore:swarm.ip is deprecated")  # the release imports it
 
-RELEASE = FIFTH
+RELEASE = V0_4
 MODULES = (
     "agent.dataplane.plan.esp_keys",
     "agent.dataplane.plan.esp_link",

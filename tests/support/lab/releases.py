@@ -21,17 +21,18 @@ from swarmctl.lab.cluster import Lab
 PROJECT = Path(__file__).resolve().parents[3]
 
 # The commits of the releases.
-FIRST = "f8a804e"  # 0.1.0
-SECOND = "b3cab31"  # 0.1.0
-THIRD = "bd1c1e4"  # 0.2.0
-FOURTH = "5dc0dcb6"  # 0.3.0
-FIFTH = "45639281"  # 0.4.0
-SIXTH = "30a853f2"  # 0.5.0
-SEVENTH = "e59a49f5"  # 0.6.0
-EIGHTH = "3d811896"  # 0.7.0
-LAST = "babed8ae"  # 0.8.0
+V0_1_INITIAL = "f8a804e"  # also called 0.1.0
+V0_1 = "b3cab31"
+V0_2 = "bd1c1e4"
+V0_3 = "5dc0dcb6"
+V0_4 = "45639281"
+V0_5 = "30a853f2"
+V0_6 = "e59a49f5"
+V0_7 = "3d811896"
+V0_8 = "babed8ae"
+LAST = V0_8
 
-_UNKNOWN_OPTIONS = {FIRST: ("--engine", "--api-addr", "--share")}
+_UNKNOWN_OPTIONS = {V0_1_INITIAL: ("--engine", "--api-addr", "--share")}
 """What the lab passes to daemons, and a release does not know."""
 
 

@@ -8,7 +8,7 @@ import sys
 from contextlib import closing
 
 import pytest
-from support.lab.releases import EIGHTH, LAST, Release
+from support.lab.releases import LAST, V0_7, Release
 
 from manager.raft.errors import CorruptStateError
 from manager.raft.messages import RaftEntry
@@ -191,7 +191,7 @@ def test_a_write_takes_one_sync(directory, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", [pytest.param(EIGHTH, marks=pytest.mark.release), LAST])
+@pytest.mark.parametrize("commit", [pytest.param(V0_7, marks=pytest.mark.release), LAST])
 def test_an_earlier_release_and_this_one_continue_after_each_others_crash(
     history, directory, tmp_path, commit
 ):
