@@ -11,8 +11,7 @@
 - ``ui``: the web page.
 - ``lab``: a cluster on one machine, with a network namespace for each host.
 - ``compat``: deprecated parts of the library.
-- ``raft_settings``, ``spec_warnings``, ``label_warnings``, ``label_spelling``: warnings about
-  settings that have no effect.
+- ``warnings``: warnings about specs, for the command line and the API process.
 - ``docker_snap``: detects Docker's snap, which cannot use our socket.
 - ``text``: helpers for user-facing text.
 

@@ -1,7 +1,8 @@
 """Validation of service and task specs. Nothing here reads the store.
 
 A setting that SwarmKit refuses is still accepted if an earlier release ran it
-(``docs/reference/compatibility.md``). :mod:`swarmctl.spec_warnings` warns if it has no effect.
+(``docs/reference/compatibility.md``). :mod:`swarmctl.warnings.spec_warnings` warns if it has no
+effect.
 
 Source: SwarmKit ``manager/controlapi/service.go``. Overswarm adds the size limits.
 """

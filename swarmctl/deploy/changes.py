@@ -13,7 +13,7 @@ from swarmctl.deploy.files import set_file_ids
 from swarmctl.deploy.model import ClusterState
 from swarmctl.deploy.pins import pinned_node
 from swarmctl.deploy.specs import copy_of, labels_of, may_run_on, runs_once
-from swarmctl.engineapi.service_specs import with_defaults
+from swarmctl.engineapi.specs.service_specs import with_defaults
 
 _LABEL: Final = "label "
 """Prefix of the settings that stand for a service's labels."""

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.client import Client
-from swarmctl import traefik
 from swarmctl.diagnose.check import Check, warning
 from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.warnings import traefik
 
 
 def check_traefik(client: Client, facts: ClusterFacts) -> Iterator[Check]:

@@ -11,7 +11,7 @@ import re
 from typing import Final
 
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.head import Head
+from swarmctl.engineapi.transport.head import Head
 
 _PATHS: Final = """
     /_ping /version /info /events /system/df

@@ -27,11 +27,11 @@ from swarm.identity.certs import CertificateError, Credentials, Identity, Role, 
 from swarm.net.listener import CloseReason, ListenerLimits, TlsListener
 from swarm.net.relay import CLOSE_TIMEOUT, RelayConnection, TlsConnection, relay
 from swarmctl.engineapi.access import reading_request
-from swarmctl.engineapi.connection import Connections
-from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.exchange import Exchange, format_refusal
-from swarmctl.engineapi.streams import Stream
+from swarmctl.engineapi.transport.connection import Connections
+from swarmctl.engineapi.transport.exchange import Exchange, format_refusal
+from swarmctl.engineapi.transport.streams import Stream
+from swarmctl.engineapi.upstream.daemon import Daemon
 
 CHECK_SECONDS: Final = 5.0
 """Interval between revocation checks. A revoked certificate stays usable until the next one."""

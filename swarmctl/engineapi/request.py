@@ -14,14 +14,14 @@ from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.contract import USER_AGENT
 from swarm.docker import go_json
 from swarm.docker.convert import Json, fields, from_json, replaced_values, unknown_keys
-from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.exchange import Exchange
-from swarmctl.engineapi.host import HostEngine
 from swarmctl.engineapi.parameters import is_true, parse_filters
-from swarmctl.engineapi.responses import Response
+from swarmctl.engineapi.transport.exchange import Exchange
+from swarmctl.engineapi.transport.responses import Response
+from swarmctl.engineapi.upstream.daemon import Daemon
+from swarmctl.engineapi.upstream.host import HostEngine
 from swarmctl.engineapi.versions import VersionGap, text
-from swarmctl.spec_warnings import service_warnings
+from swarmctl.warnings.spec_warnings import service_warnings
 
 _MAX_OBJECT_VERSION: Final = (1 << 64) - 1
 

@@ -9,7 +9,8 @@ from urllib.parse import unquote
 import structlog
 
 from swarm.errors import SwarmError
-from swarmctl.engineapi import (
+from swarmctl.engineapi.errors import RefusedError, refusal
+from swarmctl.engineapi.handlers import (
     containers,
     disk_usage,
     events,
@@ -17,7 +18,6 @@ from swarmctl.engineapi import (
     logs,
     networks,
     nodes,
-    proxy,
     secrets_configs,
     services,
     stats,
@@ -25,15 +25,15 @@ from swarmctl.engineapi import (
     system,
     volumes,
 )
-from swarmctl.engineapi.daemon import Daemon
-from swarmctl.engineapi.engine_swarm import EngineSwarm
-from swarmctl.engineapi.errors import RefusedError, refusal
-from swarmctl.engineapi.exchange import Exchange
-from swarmctl.engineapi.host import VERSION, HostEngine, split
 from swarmctl.engineapi.page import PREFIX, RemotePage
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.responses import Response, StreamResponse, answer
-from swarmctl.engineapi.versions import Version, text, translate_query
+from swarmctl.engineapi.transport import proxy
+from swarmctl.engineapi.transport.exchange import Exchange
+from swarmctl.engineapi.transport.responses import Response, StreamResponse, answer
+from swarmctl.engineapi.upstream.daemon import Daemon
+from swarmctl.engineapi.upstream.engine_swarm import EngineSwarm
+from swarmctl.engineapi.upstream.host import HostEngine, split
+from swarmctl.engineapi.versions import VERSION, Version, text, translate_query
 
 Handler = Callable[[Call], Awaitable[Response | StreamResponse]]
 

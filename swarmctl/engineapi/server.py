@@ -12,13 +12,13 @@ from typing import Final
 import structlog
 
 from swarm.net.sockets import ACCEPT_PAUSE, BACKLOG
-from swarmctl.engineapi import carrier
-from swarmctl.engineapi.connection import Connections
-from swarmctl.engineapi.daemon import Daemon
-from swarmctl.engineapi.host import HostEngine
 from swarmctl.engineapi.page import RemotePage
 from swarmctl.engineapi.routes import Dispatcher
-from swarmctl.engineapi.streams import Stream, race
+from swarmctl.engineapi.transport import carrier
+from swarmctl.engineapi.transport.connection import Connections
+from swarmctl.engineapi.transport.streams import Stream, race
+from swarmctl.engineapi.upstream.daemon import Daemon
+from swarmctl.engineapi.upstream.host import HostEngine
 
 IDLE_SECONDS: Final = 600.0
 """Idle time after which the API process exits. It is restarted when the next client connects."""

@@ -23,6 +23,12 @@ from swarmctl.engineapi.parameters import format_filters, is_true, parse_filters
 
 Version = tuple[int, int]
 
+VERSION: Final[Version] = (1, 52)
+"""The API version that is offered regardless of the engine's version.
+
+It is the latest one that changed the swarm routes. Docker 29.0 clients require at least 1.44.
+"""
+
 _NEW_PARAMETERS: Final = (
     ((1, 42), "POST /containers/.+/(stop|restart)", "signal"),
     ((1, 46), "POST /images/.+/push", "platform"),

@@ -17,14 +17,14 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.json_fields import FORMS
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.certs import Identity, PeerIdentity, Role
-from swarmctl.engineapi import events, logs
-from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError, manager_refusal
-from swarmctl.engineapi.exchange import Exchange
-from swarmctl.engineapi.head import Head, parse_head_untrusted
-from swarmctl.engineapi.host import HostEngine, split
+from swarmctl.engineapi.handlers import events, logs
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.routes import ROUTES, find_handler
+from swarmctl.engineapi.transport.exchange import Exchange
+from swarmctl.engineapi.transport.head import Head, parse_head_untrusted
+from swarmctl.engineapi.upstream.daemon import Daemon
+from swarmctl.engineapi.upstream.host import HostEngine, split
 
 KEYS: Final = tuple(
     sorted(

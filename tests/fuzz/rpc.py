@@ -70,7 +70,7 @@ from swarm.model import (
     TaskSpec,
 )
 from swarm.release import version
-from swarmctl.engineapi.objects import network_json
+from swarmctl.engineapi.specs.objects import network_json
 
 NOW: Final = 1_700_000_000_000_000_000
 MANAGER, WORKER, OTHER, NETWORK, SERVICE = (f"{name:0<25}" for name in ("m", "w", "o", "n", "s"))

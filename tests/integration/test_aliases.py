@@ -16,8 +16,11 @@ def _python(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_an_old_path_is_the_same_module_and_warns():
-    # The package "compat" has never been part of "swarm".
-    old = [re.sub(r"^swarmctl\.(?!compat\.)", "swarm.", name) for name in aliases.MOVED]
+    # Only these packages were once part of "swarm".
+    old = [
+        re.sub(r"^swarmctl\.(?=cli|diagnose|engineapi|lab\.|ui)", "swarm.", name)
+        for name in aliases.MOVED
+    ]
     old += ["swarm.cli.main", "swarm.lab.cluster"]
     program = """if True:
         import importlib, sys, warnings

@@ -16,7 +16,7 @@ from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.printing.progress import spinner
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.views import find_node
-from swarmctl.raft_settings import ineffective_settings
+from swarmctl.warnings.raft_settings import ineffective_settings
 
 MOVE_TIMEOUT: Final = 90
 LOG_CERT: Final = option(

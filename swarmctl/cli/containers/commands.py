@@ -124,7 +124,7 @@ def run(client: Client, argv: tuple[str, ...], **flags: Any) -> int:
     if looks_like_image(argv[0], env=env, workdir=flags["workdir"], mounts=sources):
         warn_about_image(argv[0], "docker run", argv)
     if flags["label"]:
-        from swarmctl.label_warnings import ignored_container_labels  # slow to import
+        from swarmctl.warnings.label_warnings import ignored_container_labels  # slow to import
 
         for ignored in ignored_container_labels(dict(flags["label"])):
             print_warning(ignored.warning)

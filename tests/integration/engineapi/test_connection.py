@@ -11,9 +11,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from swarmctl.engineapi.exchange import MAX_PARAMETERS
-from swarmctl.engineapi.head import MAX_HEAD, MAX_HEADERS
 from swarmctl.engineapi.server import ApiServer
+from swarmctl.engineapi.transport.exchange import MAX_PARAMETERS
+from swarmctl.engineapi.transport.head import MAX_HEAD, MAX_HEADERS
 
 VERSION = b'{"ApiVersion": "1.41", "MinAPIVersion": "1.12"}'
 

@@ -16,7 +16,7 @@ from aiohttp import web
 from yarl import URL
 
 from swarm.contract import USER_AGENT
-from swarmctl.engineapi.containers import _rename_networks
+from swarmctl.engineapi.handlers.containers import _rename_networks
 from swarmctl.engineapi.server import ApiServer
 
 OURS, THEIRS = "id-in-the-swarm", "id-in-the-engine"
@@ -337,7 +337,7 @@ async def test_events_are_in_the_clients_version_and_have_the_ids_of_the_swarm(
 
 
 async def test_events_continue_after_a_restart_of_the_engine(engine, client, monkeypatch) -> None:
-    monkeypatch.setattr("swarmctl.engineapi.events.ENGINE_RETRY", 0.01)
+    monkeypatch.setattr("swarmctl.engineapi.handlers.events.ENGINE_RETRY", 0.01)
     async with client.get("/v1.41/events") as answer:
         for _ in range(2):  # this engine ends its stream after each event
             assert json.loads(await answer.content.readline())["Action"] == "connect"

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarm.net.sockets import listen_unix
-from swarmctl.engineapi import connection, proxy
-from swarmctl.engineapi.exchange import MAX_BODY
 from swarmctl.engineapi.server import ApiServer
+from swarmctl.engineapi.transport import connection, proxy
+from swarmctl.engineapi.transport.exchange import MAX_BODY
 
 
 class Host:

@@ -45,8 +45,8 @@ from swarm.identity.token import JoinToken, matches_root
 from swarm.net.dialer import TlsDialer
 from swarm.net.sockets import listen_unix
 from swarm.release import version
-from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.server import ApiServer
+from swarmctl.engineapi.upstream.daemon import Daemon
 
 DEADLINE = 60.0
 RUNNING = types_pb2.TASK_STATE_RUNNING

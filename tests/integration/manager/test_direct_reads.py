@@ -22,8 +22,8 @@ from swarm.contract import BACKUP, DOCKER_SOCKET, MANAGER_READ_SOCKET
 from swarm.identity.keystore import LockedError
 from swarm.net.direct_reads import ReadClient
 from swarm.net.sockets import listen_unix
-from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.server import ApiServer
+from swarmctl.engineapi.upstream.daemon import Daemon
 
 only_raft = pytest.mark.parametrize("log_settings", ["raft"], indirect=True)
 

@@ -19,8 +19,8 @@ from swarm.identity.authority import new_key_and_csr
 from swarm.net.sockets import listen_tcp, listen_unix
 from swarm.net.tls import load_cert_chain
 from swarmctl.engineapi import remote
-from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.server import ApiServer
+from swarmctl.engineapi.upstream.daemon import Daemon
 
 Ask = Callable[..., Any]
 

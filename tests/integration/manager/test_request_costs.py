@@ -30,8 +30,8 @@ from swarm.identity.ids import new_id
 from swarm.net.sockets import listen_unix
 from swarm.release import version
 from swarm.settings.policy import ALLOW, STACK_LABEL
-from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.server import ApiServer
+from swarmctl.engineapi.upstream.daemon import Daemon
 from swarmctl.policy.findings import Specs
 
 pytestmark = pytest.mark.long

@@ -8,7 +8,7 @@ from support.options.commands import COMMANDS, READ_ONLY, UNTRIED, options_of, t
 from support.options.requests import REQUESTS, field_paths
 
 from swarm.api.docker.swarmkit.specs_pb2 import ClusterSpec, NodeSpec
-from swarmctl.engineapi.swarm import _INIT_KEYS, _JOIN_KEYS
+from swarmctl.engineapi.handlers.swarm import _INIT_KEYS, _JOIN_KEYS
 
 TREE = dict(tree())
 

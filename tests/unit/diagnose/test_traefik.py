@@ -6,7 +6,7 @@ import pytest
 
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
-from swarmctl import traefik
+from swarmctl.warnings import traefik
 
 RULE = {"traefik.http.routers.git.rule": "Host(`git`)"}
 

@@ -8,8 +8,8 @@ import pytest
 
 from swarmctl.engineapi import access
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.head import parse_head_untrusted
 from swarmctl.engineapi.routes import ROUTES
+from swarmctl.engineapi.transport.head import parse_head_untrusted
 
 ENGINE_ROUTES = [
     tuple(line.split())

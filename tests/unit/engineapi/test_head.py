@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmctl.engineapi.head import CACHED_HEADS, MAX_CACHED_HEAD, parse_head_untrusted
+from swarmctl.engineapi.transport.head import CACHED_HEADS, MAX_CACHED_HEAD, parse_head_untrusted
 
 
 def parse(header="Host: a", path="/"):

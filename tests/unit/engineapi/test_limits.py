@@ -11,8 +11,8 @@ from swarm.api.docker.swarmkit import logbroker_pb2, specs_pb2
 from swarm.docker.convert import from_json
 from swarm.errors import InvalidArgumentError
 from swarm.util.untrusted import MAX_OBJECTS, json_untrusted
-from swarmctl.engineapi import logs
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.handlers import logs
 from swarmctl.text import natural
 
 DIGITS = "9" * 5000

@@ -8,9 +8,10 @@ import time
 import pytest
 
 from swarm.errors import InvalidArgumentError, UnavailableError
-from swarmctl.engineapi import expressions, names
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.network_filters import select, until
+from swarmctl.engineapi.networking import expressions
+from swarmctl.engineapi.networking.network_filters import select, until
+from swarmctl.engineapi.specs import names
 
 BLUE = {"Name": "blue", "Id": "abc", "Driver": "overlay", "Scope": "swarm", "Labels": None}
 

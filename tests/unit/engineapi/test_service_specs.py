@@ -4,7 +4,11 @@ import pytest
 
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.convert import from_json, to_json
-from swarmctl.engineapi.service_specs import drop_default_update, restore_unchanged, with_defaults
+from swarmctl.engineapi.specs.service_specs import (
+    drop_default_update,
+    restore_unchanged,
+    with_defaults,
+)
 
 CONTAINER = {"container": {"image": "nginx"}}
 HIDDEN = {"image": "nginx", "pull_options": {"registry_auth": "a"}, "healthcheck": {"timeout": {}}}

@@ -8,7 +8,7 @@ from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.settings.policy import ALLOW, MODE, STACK_LABEL
 from swarmctl.diagnose.policy_findings import as_checks
 from swarmctl.policy.findings import Specs
-from swarmctl.spec_warnings import network_warnings, service_warnings
+from swarmctl.warnings.spec_warnings import network_warnings, service_warnings
 
 
 def service(name, rules="", networks=("back",), ports=(), labels=None):

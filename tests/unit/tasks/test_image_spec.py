@@ -17,7 +17,7 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.model import Annotations, Driver, Endpoint, PortConfig, PublishMode, Task, TaskSpec
-from swarmctl.spec_warnings import service_warnings
+from swarmctl.warnings.spec_warnings import service_warnings
 
 DOCKER, PODMAN = EngineVersion(api=(1, 51)), EngineVersion(api=(1, 41), podman=True)
 

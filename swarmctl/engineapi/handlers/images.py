@@ -6,7 +6,7 @@ from typing import Final
 
 from swarm.images.reference import PREFIX, parse
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.responses import Response, answer
+from swarmctl.engineapi.transport.responses import Response, answer
 
 DISTRIBUTION: Final = "/distribution/"
 

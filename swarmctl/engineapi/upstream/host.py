@@ -14,13 +14,7 @@ from swarm.docker.client import Engine, EngineError
 from swarm.errors import UnavailableError
 from swarm.net.sockets import connect_unix
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.versions import Version, VersionGap, text
-
-VERSION: Final[Version] = (1, 52)
-"""The API version that is offered regardless of the engine's version.
-
-It is the latest one that changed the swarm routes. Docker 29.0 clients require at least 1.44.
-"""
+from swarmctl.engineapi.versions import VERSION, Version, VersionGap, text
 
 MAX_VERSION: Final[Version] = (1, 55)
 """Newest API version that is offered, provided that the engine supports it.

@@ -11,7 +11,7 @@ from urllib.parse import quote
 import h11
 
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.streams import Stream
+from swarmctl.engineapi.transport.streams import Stream
 
 MAX_HEAD: Final = 1028 << 10
 """Maximum size of a request head in bytes, as in dockerd. Some clients repeat a spec in the URL."""

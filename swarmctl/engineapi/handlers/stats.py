@@ -19,7 +19,7 @@ from swarm.docker.convert import Json
 from swarm.docker.process import answering_process
 from swarm.errors import HostError
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.responses import JSON_TYPE, Response, StreamResponse, Write
+from swarmctl.engineapi.transport.responses import JSON_TYPE, Response, StreamResponse, Write
 
 PING_SECONDS: Final = 10.0
 """Timeout for finding the engine's process. Without it, samples are passed on unchanged."""

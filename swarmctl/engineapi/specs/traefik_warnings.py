@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
-from swarmctl import traefik
 from swarmctl.engineapi.request import Call
+from swarmctl.warnings import traefik
 
 
 async def traefik_warnings(

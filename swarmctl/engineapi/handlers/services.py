@@ -15,24 +15,24 @@ from swarm.docker.convert import Json, fields, to_json, to_text
 from swarm.docker.jobs import job_size
 from swarm.identity.ids import ID_LENGTH
 from swarm.settings.label_values import is_on
-from swarmctl.engineapi.access_warnings import access_warnings
-from swarmctl.engineapi.compat_images import constrain_for_older_managers
-from swarmctl.engineapi.daemon import MAX_VALUES
 from swarmctl.engineapi.errors import RefusedError, not_found
-from swarmctl.engineapi.kept_labels import keep_protection
-from swarmctl.engineapi.names import random_name, unused_name
-from swarmctl.engineapi.networks import resolve_targets
-from swarmctl.engineapi.policy_warnings import add_stack_problems, rule_warnings
+from swarmctl.engineapi.handlers.networks import resolve_targets
 from swarmctl.engineapi.request import Call, labels_of, read_spec
-from swarmctl.engineapi.responses import Response, answer, answer_list
-from swarmctl.engineapi.service_specs import (
+from swarmctl.engineapi.specs.compat_images import constrain_for_older_managers
+from swarmctl.engineapi.specs.kept_labels import keep_protection
+from swarmctl.engineapi.specs.names import random_name, unused_name
+from swarmctl.engineapi.specs.policy_warnings import add_stack_problems, rule_warnings
+from swarmctl.engineapi.specs.service_specs import (
     drop_default_update,
     mode_warnings,
     restore_unchanged,
     with_defaults,
 )
-from swarmctl.engineapi.sticky import is_deployment, protect_data, unstick_warnings
-from swarmctl.engineapi.traefik_warnings import traefik_warnings
+from swarmctl.engineapi.specs.sticky import is_deployment, protect_data, unstick_warnings
+from swarmctl.engineapi.specs.traefik_warnings import traefik_warnings
+from swarmctl.engineapi.transport.responses import Response, answer, answer_list
+from swarmctl.engineapi.upstream.daemon import MAX_VALUES
+from swarmctl.warnings.access_warnings import access_warnings
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
 _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE

@@ -16,7 +16,7 @@ import structlog
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.file_targets import file_path, mount_paths
 from swarm.docker.network_options import SERIAL_OPTION, is_overlay_option
-from swarmctl.label_warnings import (
+from swarmctl.warnings.label_warnings import (
     ignored_container_labels,
     ignored_network_labels,
     ignored_service_labels,

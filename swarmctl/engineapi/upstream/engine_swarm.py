@@ -9,10 +9,10 @@ from typing import Final
 
 from swarm.contract import USER_AGENT
 from swarm.docker.client import EngineError
-from swarmctl.engineapi.daemon import Daemon
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.head import Head
-from swarmctl.engineapi.host import HostEngine
+from swarmctl.engineapi.transport.head import Head
+from swarmctl.engineapi.upstream.daemon import Daemon
+from swarmctl.engineapi.upstream.host import HostEngine
 
 MEMBER_SECONDS: Final = 1.0
 """How long to remember that the daemon is in a swarm, which saves a call for most requests."""

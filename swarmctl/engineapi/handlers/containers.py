@@ -14,20 +14,20 @@ from urllib.parse import quote, urlencode
 
 from swarm.contract import TASK_LABEL
 from swarm.docker.convert import Json, fields
-from swarmctl.engineapi.added_subnets import additional_copies, copy_for, hide_copies
-from swarmctl.engineapi.compose_warnings import one_off_advice, second_writer_warnings
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.known_networks import known_networks
-from swarmctl.engineapi.networks import (
+from swarmctl.engineapi.handlers.networks import (
     drop_swarm_id,
     names_by_id,
     shown_ids,
 )
-from swarmctl.engineapi.new_networks import engine_has, wait_for_engine
+from swarmctl.engineapi.networking.added_subnets import additional_copies, copy_for, hide_copies
+from swarmctl.engineapi.networking.known_networks import known_networks
+from swarmctl.engineapi.networking.new_networks import engine_has, wait_for_engine
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.responses import Response
+from swarmctl.engineapi.specs.compose_warnings import one_off_advice, second_writer_warnings
+from swarmctl.engineapi.transport.responses import Response
 from swarmctl.engineapi.versions import translate_container
-from swarmctl.spec_warnings import container_warnings
+from swarmctl.warnings.spec_warnings import container_warnings
 
 SEVERAL_NETWORKS: Final = (1, 44)
 """First API version that can create a container with several networks."""

@@ -15,12 +15,12 @@ from swarm.contract import NOT_IN_SWARM, NOT_LOCKED, WRONG_UNLOCK_KEY
 from swarm.docker.convert import fields, to_json
 from swarm.identity.unlock import format_unlock_key
 from swarm.util.backoff import Backoff
-from swarmctl.engineapi.daemon import CALL_TIMEOUT, JOIN_TIMEOUT
 from swarmctl.engineapi.errors import IN_SWARM, RefusedError
-from swarmctl.engineapi.objects import cluster_json, tokens_json
 from swarmctl.engineapi.request import Call, read_spec, warn_of_other_keys
-from swarmctl.engineapi.responses import Response, answer
-from swarmctl.raft_settings import ineffective_settings
+from swarmctl.engineapi.specs.objects import cluster_json, tokens_json
+from swarmctl.engineapi.transport.responses import Response, answer
+from swarmctl.engineapi.upstream.daemon import CALL_TIMEOUT, JOIN_TIMEOUT
+from swarmctl.warnings.raft_settings import ineffective_settings
 
 _NODE_KEYS: Final = ("listenaddr", "advertiseaddr", "datapathaddr", "availability")
 _JOIN_KEYS: Final = (*_NODE_KEYS, "remoteaddrs", "jointoken")

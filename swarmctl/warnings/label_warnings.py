@@ -10,7 +10,7 @@ from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import InvalidArgumentError
 from swarm.settings import addressing, allowlists
 from swarm.settings.labels import PREFIX, Label, Place, find
-from swarmctl.label_spelling import meant_setting
+from swarmctl.warnings.label_spelling import meant_setting
 
 
 class IgnoredLabel(NamedTuple):

@@ -21,24 +21,33 @@ from swarm.docker.network_copies import ENGINE_DRIVER
 from swarm.docker.predefined import PREDEFINED
 from swarm.reports.overlaps import GATEWAY_BRIDGE
 from swarm.settings.policy import STACK_LABEL, is_policy_label
-from swarmctl.engineapi import network_filters
-from swarmctl.engineapi.added_subnets import copy_for, copy_with
 from swarmctl.engineapi.errors import RefusedError, not_found
-from swarmctl.engineapi.known_networks import KnownNetworks, find_network, known_networks
-from swarmctl.engineapi.local_subnets import CHOOSING, choose_ipv6_subnet, has_automatic_ipv6
-from swarmctl.engineapi.new_networks import (
+from swarmctl.engineapi.networking import network_filters
+from swarmctl.engineapi.networking.added_subnets import copy_for, copy_with
+from swarmctl.engineapi.networking.known_networks import KnownNetworks, find_network, known_networks
+from swarmctl.engineapi.networking.local_subnets import (
+    CHOOSING,
+    choose_ipv6_subnet,
+    has_automatic_ipv6,
+)
+from swarmctl.engineapi.networking.new_networks import (
     encryption_warnings,
     engine_has,
     overlap_warnings,
     wait_for_engine,
     wait_for_nodes,
 )
-from swarmctl.engineapi.objects import is_node_local, network_json, network_spec, services_json
 from swarmctl.engineapi.parameters import set_key
 from swarmctl.engineapi.request import Call, labels_of, warn_of_other_keys
-from swarmctl.engineapi.responses import Response, answer
+from swarmctl.engineapi.specs.objects import (
+    is_node_local,
+    network_json,
+    network_spec,
+    services_json,
+)
+from swarmctl.engineapi.transport.responses import Response, answer
 from swarmctl.engineapi.versions import check_connect, translate_network
-from swarmctl.spec_warnings import network_warnings
+from swarmctl.warnings.spec_warnings import network_warnings
 
 _STATUS_SINCE: Final = (1, 52)
 _SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")

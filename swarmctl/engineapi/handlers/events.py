@@ -16,11 +16,11 @@ from swarm.errors import SwarmError, UnavailableError
 from swarm.util.backoff import Backoff
 from swarm.util.durations import SECOND
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.network_filters import has_labels
-from swarmctl.engineapi.networks import names_by_id, shown_ids
+from swarmctl.engineapi.handlers.networks import names_by_id, shown_ids
+from swarmctl.engineapi.networking.network_filters import has_labels
 from swarmctl.engineapi.parameters import format_filters
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.responses import JSON_TYPE, StreamResponse, Write
+from swarmctl.engineapi.transport.responses import JSON_TYPE, StreamResponse, Write
 
 HISTORY_SECONDS: Final = 10.0
 """Timeout for fetching past events when the client's ``until`` time has already passed."""

@@ -13,7 +13,7 @@ from swarm.docker.times import format_second
 from swarm.util.durations import SECOND
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.responses import StreamResponse, Write
+from swarmctl.engineapi.transport.responses import StreamResponse, Write
 
 _STREAMS: Final = {pb.LOG_STREAM_STDOUT: "stdout", pb.LOG_STREAM_STDERR: "stderr"}
 _PREFIX: Final = "com.docker.swarm"

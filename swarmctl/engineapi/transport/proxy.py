@@ -16,9 +16,9 @@ from typing import Final
 import h11
 
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.exchange import NO_BODY_STATUSES, Exchange
-from swarmctl.engineapi.head import Head, read_head
-from swarmctl.engineapi.streams import Stream, race
+from swarmctl.engineapi.transport.exchange import NO_BODY_STATUSES, Exchange
+from swarmctl.engineapi.transport.head import Head, read_head
+from swarmctl.engineapi.transport.streams import Stream, race
 
 HALF_CLOSE_SECONDS: Final = 1.0
 """Delay before a client's half-close is passed on, which makes the engine cancel the request."""

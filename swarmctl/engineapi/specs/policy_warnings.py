@@ -16,7 +16,7 @@ from swarm.settings.policy import ALLOW, STACK_LABEL
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 from swarmctl.policy.findings import Fault, Specs, selected_by
-from swarmctl.spec_warnings import MAX_WARNINGS
+from swarmctl.warnings.spec_warnings import MAX_WARNINGS
 
 PREFIX: Final = "policy warning: "
 

@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from typing import Final
 
 from swarm.docker.convert import Json
-from swarmctl.engineapi import expressions
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.networking import expressions
 
 Filters = Mapping[str, Sequence[str]]
 

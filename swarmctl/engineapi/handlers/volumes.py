@@ -13,10 +13,10 @@ from urllib.parse import parse_qsl, urlencode
 
 from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.network_filters import has_labels
+from swarmctl.engineapi.networking.network_filters import has_labels
 from swarmctl.engineapi.parameters import format_filters, parse_filters
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.responses import Response, answer
+from swarmctl.engineapi.transport.responses import Response, answer
 
 ONLY_ANONYMOUS: Final = (1, 42)
 

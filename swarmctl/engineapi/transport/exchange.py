@@ -15,11 +15,10 @@ from urllib.parse import parse_qsl
 import h11
 
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.head import CACHED_HEADS, MAX_CACHED_HEAD, Head
-from swarmctl.engineapi.host import VERSION
-from swarmctl.engineapi.responses import Response, StreamResponse, answer
-from swarmctl.engineapi.streams import ClientStream, race
-from swarmctl.engineapi.versions import text
+from swarmctl.engineapi.transport.head import CACHED_HEADS, MAX_CACHED_HEAD, Head
+from swarmctl.engineapi.transport.responses import Response, StreamResponse, answer
+from swarmctl.engineapi.transport.streams import ClientStream, race
+from swarmctl.engineapi.versions import VERSION, text
 
 MAX_BODY: Final = 4 << 20
 """Maximum request body size in bytes for our handlers. It fits a 1 MB config in base64."""

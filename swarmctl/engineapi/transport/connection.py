@@ -12,10 +12,10 @@ import structlog
 
 from swarm.process.stream_garbage import stream_ended
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.exchange import Exchange, format_refusal
-from swarmctl.engineapi.head import is_one_head, parse_head_untrusted, read_head
-from swarmctl.engineapi.responses import answer
-from swarmctl.engineapi.streams import ClientStream, HangUpWatcher, Interrupt
+from swarmctl.engineapi.transport.exchange import Exchange, format_refusal
+from swarmctl.engineapi.transport.head import is_one_head, parse_head_untrusted, read_head
+from swarmctl.engineapi.transport.responses import answer
+from swarmctl.engineapi.transport.streams import ClientStream, HangUpWatcher, Interrupt
 
 HEAD_SECONDS: Final = 30.0
 """Timeout for the request line and headers, counted from their first byte."""

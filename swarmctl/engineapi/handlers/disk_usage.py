@@ -8,7 +8,7 @@ from typing import Final
 
 from swarm.docker.convert import Json
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.responses import Response, answer
+from swarmctl.engineapi.transport.responses import Response, answer
 
 TOTALS: Final = (1, 52)
 

@@ -16,8 +16,8 @@ from urllib.parse import quote
 from swarm.docker.convert import Json, fields
 from swarm.docker.network_copies import ENGINE_DRIVER, original_name
 from swarm.util.ip import IPAddress
-from swarmctl.engineapi.known_networks import known_networks
-from swarmctl.engineapi.new_networks import NETWORK_SECONDS
+from swarmctl.engineapi.networking.known_networks import known_networks
+from swarmctl.engineapi.networking.new_networks import NETWORK_SECONDS
 from swarmctl.engineapi.request import Call
 
 _PAUSE: Final = 0.1

@@ -7,7 +7,7 @@ from typing import Any, Final
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.docker.convert import to_json
 from swarmctl.engineapi.request import Call, labels_of, read_spec
-from swarmctl.engineapi.responses import Response, answer
+from swarmctl.engineapi.transport.responses import Response, answer
 
 _SPECS: Final[dict[str, Any]] = {"secret": specs_pb2.SecretSpec, "config": specs_pb2.ConfigSpec}
 

@@ -19,10 +19,10 @@ from swarm.docker.network_copies import ENGINE_DRIVER
 from swarm.docker.reloads import engine_pools
 from swarm.errors import HostError
 from swarm.util.ip import IPNetwork
-from swarmctl.engineapi.known_networks import known_networks
-from swarmctl.engineapi.objects import network_json
+from swarmctl.engineapi.networking.known_networks import known_networks
 from swarmctl.engineapi.parameters import set_key
 from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.specs.objects import network_json
 
 CHOOSING: Final = asyncio.Lock()
 """Held from the choice of a subnet until its network exists, so that no two get the same one."""

@@ -8,8 +8,8 @@ from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.docker.convert import to_json, to_text
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call, labels_of, read_spec
-from swarmctl.engineapi.responses import Response, answer, answer_list, answer_text
-from swarmctl.engineapi.sticky import drain_warnings
+from swarmctl.engineapi.specs.sticky import drain_warnings
+from swarmctl.engineapi.transport.responses import Response, answer, answer_list, answer_text
 
 
 async def list_(call: Call) -> Response:

@@ -12,12 +12,12 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.convert import Json
 from swarm.docker.json_enums import LIFECYCLES
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.host import MIN_VERSION
-from swarmctl.engineapi.objects import cluster_json
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.responses import Response, answer
+from swarmctl.engineapi.specs.objects import cluster_json
+from swarmctl.engineapi.transport.responses import Response, answer
+from swarmctl.engineapi.upstream.host import MIN_VERSION
 from swarmctl.engineapi.versions import text
-from swarmctl.raft_settings import ineffective_settings
+from swarmctl.warnings.raft_settings import ineffective_settings
 
 PING_TIMEOUT: Final = 3.0
 """Seconds for which a ping, which precedes every ``docker`` command, waits for the daemon."""
