@@ -27,8 +27,8 @@ from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
 from swarm.util.files import replace_file
-from swarmctl.diagnose import netstate
 from swarmctl.diagnose.check import Check
+from swarmctl.diagnose.local import netstate
 from swarmctl.diagnose.output import as_json
 
 MAX_TEXT: Final = 4 << 20

@@ -23,8 +23,8 @@ from swarm.reports.facts import (
 )
 from swarmctl.diagnose import echo
 from swarmctl.diagnose.check import Check, first_failure, unknown
-from swarmctl.diagnose.encryption import judge_encrypted_paths
 from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.paths.encryption import judge_encrypted_paths
 from swarmctl.diagnose.trace import trace
 from swarmctl.diagnose.workload import Workload, workload
 

@@ -28,25 +28,30 @@ from swarm.reports.facts import (
 )
 from swarm.reports.stalls import Part, Stall
 from swarm.settings.label_values import is_on
-from swarmctl.diagnose.backend_tables import check_backends
 from swarmctl.diagnose.check import Check, failed, passed, warning
-from swarmctl.diagnose.cluster import judge_cluster
-from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
-from swarmctl.diagnose.collect import QUICK_TIMEOUT, read_cluster, read_rollouts, with_answers
-from swarmctl.diagnose.compat_checks import judge_confinement
-from swarmctl.diagnose.compat_problems import (
+from swarmctl.diagnose.health.backend_tables import check_backends
+from swarmctl.diagnose.health.cluster import judge_cluster
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts, Connection
+from swarmctl.diagnose.health.collect import (
+    QUICK_TIMEOUT,
+    read_cluster,
+    read_rollouts,
+    with_answers,
+)
+from swarmctl.diagnose.health.compat_checks import judge_confinement
+from swarmctl.diagnose.health.compat_problems import (
     local_engine_problem,
     local_status_problem,
     split_status,
 )
-from swarmctl.diagnose.foreign import judge_networks
-from swarmctl.diagnose.foreign_paths import ask_foreign
-from swarmctl.diagnose.host import check_cgroups, check_host, judge_absent_daemon
-from swarmctl.diagnose.images import check_images
-from swarmctl.diagnose.members import judge_engine, judge_problem, judge_stalls
+from swarmctl.diagnose.health.images import check_images
+from swarmctl.diagnose.health.members import judge_engine, judge_problem, judge_stalls
+from swarmctl.diagnose.health.proxies import check_traefik
+from swarmctl.diagnose.health.unencrypted import judge_unencrypted_traffic
+from swarmctl.diagnose.local.host import check_cgroups, check_host, judge_absent_daemon
 from swarmctl.diagnose.nodes import Answer, Nodes
-from swarmctl.diagnose.proxies import check_traefik
-from swarmctl.diagnose.unencrypted import judge_unencrypted_traffic
+from swarmctl.diagnose.paths.foreign import judge_networks
+from swarmctl.diagnose.paths.foreign_paths import ask_foreign
 from swarmctl.policy.cluster import read_specs
 
 MAX_POLICY_FINDINGS: Final = 10

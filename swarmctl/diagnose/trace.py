@@ -24,15 +24,15 @@ from swarm.reports.facts import (
     Question,
     Target,
 )
-from swarmctl.diagnose import delivery, foreign_paths
-from swarmctl.diagnose.addressing import explain
-from swarmctl.diagnose.allowlists import explain_refusal, explain_unknown_source, from_outside
 from swarmctl.diagnose.check import Check, first_failure, passed
-from swarmctl.diagnose.foreign import judge_unreachable
-from swarmctl.diagnose.names import Located, Names, describe, judge_source, judge_target
 from swarmctl.diagnose.nodes import Answer, Nodes
-from swarmctl.diagnose.path import Path, judge_outside, judge_path
-from swarmctl.diagnose.policy import judge_ingress, judge_outbound, judge_policy
+from swarmctl.diagnose.paths import delivery, foreign_paths
+from swarmctl.diagnose.paths.addressing import explain
+from swarmctl.diagnose.paths.allowlists import explain_refusal, explain_unknown_source, from_outside
+from swarmctl.diagnose.paths.foreign import judge_unreachable
+from swarmctl.diagnose.paths.names import Located, Names, describe, judge_source, judge_target
+from swarmctl.diagnose.paths.path import Path, judge_outside, judge_path
+from swarmctl.diagnose.paths.policy import judge_ingress, judge_outbound, judge_policy
 
 MAX_TASKS: Final = 16
 """Maximum number of a service's tasks that one trace tests."""

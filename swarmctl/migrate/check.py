@@ -12,7 +12,7 @@ from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import PermissionDeniedError, PreconditionError
 from swarm.reports.migration import Code
 from swarmctl.diagnose.check import Status
-from swarmctl.diagnose.firewall import check_firewall
+from swarmctl.diagnose.local.firewall import check_firewall
 from swarmctl.migrate import bridging, engine_settings, network_ids, probes
 from swarmctl.migrate.converter import Output, Report, convert
 from swarmctl.migrate.docker import Docker, hostname, manager_addresses

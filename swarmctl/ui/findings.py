@@ -9,8 +9,8 @@ from typing import Final
 from swarm.api import codec
 from swarm.scheduler import ClusterState
 from swarmctl.diagnose.check import Check, Status
-from swarmctl.diagnose.cluster import judge_cluster
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster import judge_cluster
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.policy.findings import Finding, Specs
 from swarmctl.ui.state import Json
 

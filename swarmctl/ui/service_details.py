@@ -10,7 +10,7 @@ from swarm.reports.homes import status_of
 from swarm.reports.job_health import failure_of, is_scheduled, last_success
 from swarm.reports.rollout import RolloutKind, RolloutPhase, RolloutReport, RolloutWait, SlotPhase
 from swarm.util.durations import SECOND
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 
 MAX_TASKS: Final = 20
 """Number of a service's most recent tasks that its detail panel shows, and of waiting slots."""

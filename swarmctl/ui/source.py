@@ -16,8 +16,8 @@ from swarm.errors import NotFoundError, SwarmError
 from swarm.reports.facts import Question, StatusFacts, StatusQuestion
 from swarm.reports.rollout import RolloutPhase, RolloutReport
 from swarm.scheduler import ClusterState, connect_local
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.collect import read_cluster, read_rollouts, with_answers
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.collect import read_cluster, read_rollouts, with_answers
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.output import as_json
 from swarmctl.diagnose.trace import trace

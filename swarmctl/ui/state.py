@@ -27,8 +27,8 @@ from swarm.settings.network_options import is_bridged
 from swarm.settings.policy import ALLOW, OUTBOUND, STACK_LABEL, Mode, mode_of
 from swarm.util.durations import SECOND
 from swarm.util.port_ranges import show_ranges
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.encryption import FORMATS
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.paths.encryption import FORMATS
 from swarmctl.ui.service_details import details_of, task_name
 
 Json: TypeAlias = dict[str, Any]

@@ -113,7 +113,7 @@ nft.run("table inet overswarm-test { set senders { type ipv4_addr; }; }")
 nft.run("add element inet overswarm-test senders { 192.0.2.1 }")
 """
 DIAGNOSE = """
-from swarmctl.diagnose.firewall import check_firewall
+from swarmctl.diagnose.local.firewall import check_firewall
 print(check_firewall([("TCP", 2377)]))
 """
 

@@ -7,7 +7,7 @@ from kernel.test_encryption import SLOW, EncryptedNodes
 from support.namespaces import packets, wire
 from support.waiting import eventually
 
-from swarmctl.diagnose.encryption import judge_encrypted_path
+from swarmctl.diagnose.paths.encryption import judge_encrypted_path
 
 
 def connected(world, network, **options):

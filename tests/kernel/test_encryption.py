@@ -28,8 +28,8 @@ from agent.dataplane.names import TUNNEL_TABLE
 from agent.dataplane.plan.ipsec_keys import spi
 from swarm.linux.netns import in_netns
 from swarm.reports.facts import EndpointFacts
-from swarmctl.diagnose.names import Located
-from swarmctl.diagnose.path import Path, judge_path
+from swarmctl.diagnose.paths.names import Located
+from swarmctl.diagnose.paths.path import Path, judge_path
 
 KEYS = [IpsecKey(lamport=1000 + n, key=bytes([n + 1]) * 16) for n in range(13)]
 SECRET, PLAIN = 0x1010, 0x1020

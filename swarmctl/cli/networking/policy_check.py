@@ -45,8 +45,8 @@ def check(host: str | None, stack: str, files: Sequence[str], strict: bool, form
     if form:
         print_objects([{"Passes": passes, "Findings": list(map(_as_json, findings))}], form=form)
     else:
+        from swarmctl.diagnose.health.policy_findings import as_checks
         from swarmctl.diagnose.output import print_checks
-        from swarmctl.diagnose.policy_findings import as_checks
 
         print_checks(as_checks(findings), fixes=True)
     return int(not passes)

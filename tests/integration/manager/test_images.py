@@ -31,8 +31,8 @@ from swarm.images.blobs import BlobDirectory
 from swarm.images.download import Download
 from swarm.images.reference import DISCARD_LABEL, RETENTION_SECONDS, parse
 from swarm.model import NodeRole, Task, TaskState, TaskStatus
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.images import judge_images
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.images import judge_images
 
 BASE = layer("base", random.Random(1).randbytes(3 * blobs.CHUNK_BYTES))
 

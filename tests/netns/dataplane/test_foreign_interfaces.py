@@ -8,7 +8,7 @@ import pytest
 
 from agent.dataplane.names import DEVICE_GROUP
 from swarm.linux.netns import in_new_netns
-from swarmctl.diagnose import interfaces, netstate
+from swarmctl.diagnose.local import interfaces, netstate
 
 pytestmark = pytest.mark.netns
 

@@ -10,8 +10,8 @@ import pytest
 from agent.dataplane import names
 from swarm.linux.firewall import ACCEPT, DROP
 from swarm.linux.firewall_reader import read_filters
-from swarmctl.diagnose import firewall, firewall_changes, firewall_connections
-from swarmctl.diagnose.host import PORTS
+from swarmctl.diagnose.local import firewall, firewall_changes, firewall_connections
+from swarmctl.diagnose.local.host import PORTS
 
 DOCKER = """
 iptables -P FORWARD DROP

@@ -19,8 +19,8 @@ import pytest
 
 from swarm.linux.firewall import ACCEPT, DROP, UNKNOWN
 from swarm.linux.firewall_reader import read_filters
-from swarmctl.diagnose.firewall_changes import MESH
-from swarmctl.diagnose.firewall_connections import (
+from swarmctl.diagnose.local.firewall_changes import MESH
+from swarmctl.diagnose.local.firewall_connections import (
     InboundConnection,
     Interface,
     admits_anyone,

@@ -17,8 +17,8 @@ from manager.store import Store
 from swarm.errors import BusyError, SwarmError
 from swarm.model import Cluster, Node, NodeDescription, NodeState
 from swarm.util.durations import SECOND
-from swarmctl.diagnose.cluster import judge_cluster
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster import judge_cluster
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 
 FIRST, SECOND_ADDRESS = "192.0.2.1", "192.0.2.2"
 

@@ -9,8 +9,8 @@ from manager.cluster.networks import create_network
 from swarm import model
 from swarm.contract import ENCRYPT_NETWORKS_LABEL
 from swarm.errors import InvalidArgumentError
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.unencrypted import judge_unencrypted_traffic
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.unencrypted import judge_unencrypted_traffic
 
 
 def cluster_spec(value=None):

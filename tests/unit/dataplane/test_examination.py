@@ -16,8 +16,8 @@ from agent.dataplane.reconciler import Reconciler
 from swarm.errors import NotFoundError
 from swarm.reports.facts import EndpointFacts, PathFacts
 from swarmctl.diagnose.check import Status, first_failure
-from swarmctl.diagnose.names import Located
-from swarmctl.diagnose.path import Path, judge_path
+from swarmctl.diagnose.paths.names import Located
+from swarmctl.diagnose.paths.path import Path, judge_path
 
 THERE = ipaddress.ip_address("10.0.1.20")
 

@@ -7,12 +7,12 @@ import pytest
 from swarm import model
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.reports.facts import EndpointFacts
-from swarmctl.diagnose.addressing import explain
-from swarmctl.diagnose.allowlists import explain_refusal
 from swarmctl.diagnose.check import failed
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.names import Located, Names, judge_target
-from swarmctl.diagnose.services import judge_services
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.services import judge_services
+from swarmctl.diagnose.paths.addressing import explain
+from swarmctl.diagnose.paths.allowlists import explain_refusal
+from swarmctl.diagnose.paths.names import Located, Names, judge_target
 
 PORTS = (model.PortConfig(target_port=80, published_port=8080),)
 LABELS = {"overswarm.address.2": "10.0.1.12", "overswarm.publish": "10.1.0.0/16"}

@@ -17,10 +17,10 @@ from swarm.model import (
     TaskStatus,
 )
 from swarm.reports.facts import MAX_ANNOUNCEMENTS, AnnouncementFacts, Facts, NodeFacts
-from swarmctl.diagnose import backend_tables
-from swarmctl.diagnose.backend_tables import PAUSES, check_backends
 from swarmctl.diagnose.check import Status
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health import backend_tables
+from swarmctl.diagnose.health.backend_tables import PAUSES, check_backends
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.nodes import Answer
 
 ADDRESSES = {"m1": "192.0.2.1", "w1": "192.0.2.2"}

@@ -22,8 +22,8 @@ from swarm.reports.facts import DiskFacts, NodeFacts, ProbeFacts
 from swarm.reports.problems import Problem
 from swarm.util.durations import DAY, SECOND
 from swarmctl.diagnose.check import Check, Status
-from swarmctl.diagnose.cluster import judge_cluster
-from swarmctl.diagnose.cluster_facts import ClusterFacts, Connection
+from swarmctl.diagnose.health.cluster import judge_cluster
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts, Connection
 
 NOW = 2_000_000_000 * SECOND
 GIB = 1 << 30

@@ -6,8 +6,8 @@ import pytest
 
 from swarm.reports.facts import Facts, NodeFacts
 from swarm.reports.stalls import Stall
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.collect import with_answers
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.collect import with_answers
 from swarmctl.diagnose.nodes import TIMEOUT, Answer
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from swarm.reports.facts import DeliveryFacts, DifferenceFacts, EndpointFacts, PathFacts
-from swarmctl.diagnose.delivery import choose, judge_delivery, judge_holder
-from swarmctl.diagnose.names import Located
+from swarmctl.diagnose.paths.delivery import choose, judge_delivery, judge_holder
+from swarmctl.diagnose.paths.names import Located
 
 SOURCE = Located(node="w1", endpoint=EndpointFacts(container="web", network="blue"))
 GROUP = {"kind": "multicast", "routed": True, "scope": "swarm", "nodes": 2}

@@ -4,8 +4,8 @@ import pytest
 
 from swarm import model
 from swarm.model import TaskState, TaskStatus
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.services import SLOW_START, judge_services
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.services import SLOW_START, judge_services
 
 NOW = 2 * SLOW_START
 UNHEALTHY = TaskStatus(state=TaskState.FAILED, err="dockerexec: unhealthy container")

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from swarm.reports.facts import ProbeFacts
-from swarmctl.diagnose.encryption import judge_encrypted_paths
+from swarmctl.diagnose.paths.encryption import judge_encrypted_paths
 
 WORKS = ProbeFacts(answered=True, encryption="esp-in-udp")
 LOST = replace(WORKS, encrypted_loss="all")

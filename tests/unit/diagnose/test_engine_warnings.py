@@ -3,8 +3,8 @@
 from swarm import model
 from swarm.contract import ENGINE_WARNING
 from swarm.model import TaskState, TaskStatus
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.services import judge_services
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.services import judge_services
 
 MESSAGE = f"started{ENGINE_WARNING}Limitation discarded."
 

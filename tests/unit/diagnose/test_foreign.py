@@ -13,9 +13,9 @@ from swarm.reports.facts import EndpointFacts, ForeignFacts, ForeignUse
 from swarm.settings import bridging
 from swarm.settings.network_options import parse_options
 from swarm.settings.router_settings import router_settings
-from swarmctl.diagnose.foreign import MAX_SHOWN, MIN_UNEXPLAINED, Report, judge_networks
-from swarmctl.diagnose.foreign_paths import judge_from_docker_node
-from swarmctl.diagnose.names import Located
+from swarmctl.diagnose.paths.foreign import MAX_SHOWN, MIN_UNEXPLAINED, Report, judge_networks
+from swarmctl.diagnose.paths.foreign_paths import judge_from_docker_node
+from swarmctl.diagnose.paths.names import Located
 
 FLOATING, ROUTES = "overswarm.floating", "overswarm.routes"
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from swarm.linux.distribution import how_to_install
-from swarmctl.diagnose import host
 from swarmctl.diagnose.check import passed, warning
-from swarmctl.diagnose.host import check_programs
+from swarmctl.diagnose.local import host
+from swarmctl.diagnose.local.host import check_programs
 
 
 @pytest.mark.parametrize(("optional", "statuses"), [(True, ["ok", "warning"]), (False, ["failed"])])

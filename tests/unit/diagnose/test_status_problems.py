@@ -8,13 +8,13 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import ENGINE_PROBLEM_LABEL, ENGINE_PROBLEM_PREFIX
 from swarm.reports.facts import NodeFacts
 from swarm.reports.problems import Problem, problem_in, status_message
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.compat_problems import (
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.compat_problems import (
     local_engine_problem,
     local_status_problem,
     status_problem,
 )
-from swarmctl.diagnose.members import judge_nodes
+from swarmctl.diagnose.health.members import judge_nodes
 
 PROBLEM = Problem(text="it failed. Cause: unknown", remedy="stop it; wait. Then: start it")
 MESSAGE = status_message(PROBLEM.text, PROBLEM.remedy)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from swarm.model import Annotations, IPAMConfig, IPAMOptions, Network, NetworkSpec
 from swarm.reports.facts import NodeFacts
 from swarm.reports.overlaps import SubnetOverlap
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.subnets import MAX_OVERLAPS, judge_subnets
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.subnets import MAX_OVERLAPS, judge_subnets
 
 
 def test_the_gateway_bridge_comes_first_and_the_overlay_gets_its_name() -> None:

@@ -16,8 +16,8 @@ from swarm.reports.facts import (
     ProbeFacts,
 )
 from swarmctl.diagnose.check import Status, first_failure
-from swarmctl.diagnose.names import Located, Names, judge_source, judge_target
-from swarmctl.diagnose.path import Path, judge_outside, judge_path
+from swarmctl.diagnose.paths.names import Located, Names, judge_source, judge_target
+from swarmctl.diagnose.paths.path import Path, judge_outside, judge_path
 from swarmctl.text import printable
 
 LISTENER = ListenerFacts(protocol="tcp", address="0.0.0.0", port=80, process="nginx")

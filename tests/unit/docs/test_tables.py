@@ -51,7 +51,7 @@ def strings(tree):
 
 def literal_faults():
     """Yield the fault codes that are literal arguments of checks, or constants named FAULT."""
-    for node in syntax("swarmctl/diagnose/*.py"):
+    for node in syntax("swarmctl/diagnose/**/*.py"):
         match node:
             case (
                 ast.Call(func=ast.Name("failed" | "warning" | "note"), args=[_, _, _, code])
@@ -70,7 +70,7 @@ def test_fault_codes():
     in_checks = set(literal_faults())
     assert {"not-listening", "foreign-address"} <= in_checks
     assert in_checks - documented == set()
-    assert documented - strings(syntax("swarmctl/diagnose/*.py")) == set()
+    assert documented - strings(syntax("swarmctl/diagnose/**/*.py")) == set()
 
 
 def test_policy_codes():

@@ -6,7 +6,7 @@ from agent.runtime.bundle import check_controllers
 from agent.runtime.spec import Limits
 from swarm.errors import HostError
 from swarm.linux import cgroups
-from swarmctl.diagnose.host import check_cgroups
+from swarmctl.diagnose.local.host import check_cgroups
 
 V2 = "sys/fs/cgroup/cgroup.controllers"
 PI = {

@@ -12,7 +12,7 @@ from agent.policy.explain import explain_network, explain_outbound
 from agent.policy.network import NetworkTable
 from swarm.settings.policy import ALLOW, OUTBOUND, Identity, Mode, parse_allow, parse_outbound
 from swarmctl.cli.services.policy_flags import edit_rules
-from swarmctl.diagnose.policy import judge_outbound, judge_policy
+from swarmctl.diagnose.paths.policy import judge_outbound, judge_policy
 
 
 def edited(labels, **flags):

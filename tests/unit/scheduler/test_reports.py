@@ -16,7 +16,7 @@ from swarm.model import NodeAvailability, TaskState, TaskStatus
 from swarm.reports.rollout import RolloutKind, RolloutPhase, SlotPhase, WaitCause
 from swarm.settings.compose import MAY_FINISH
 from swarm.util.durations import SECOND
-from swarmctl.diagnose.services import all_is_well
+from swarmctl.diagnose.health.services import all_is_well
 from swarmctl.ui.service_details import details_of
 
 

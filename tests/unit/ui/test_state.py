@@ -37,7 +37,7 @@ from swarm.model import (
     Version,
 )
 from swarm.scheduler import ClusterState, WatchChange, WatchUpdate
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.ui.findings import describe_findings
 from swarmctl.ui.history import History
 from swarmctl.ui.logs import LINES, MAX_LINE, last_lines

@@ -11,8 +11,8 @@ from swarm.api import codec
 from swarm.docker.convert import to_json
 from swarmctl.cli.services.compat_rollout import guess_report
 from swarmctl.cli.services.rollouts import parse_report
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.services import judge_services
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.services import judge_services
 
 
 def service_json(world, name="web"):

@@ -26,7 +26,7 @@ from swarm.settings.local_data import risk_of
 from swarm.settings.policy import STACK_LABEL
 from swarm.util.durations import SECOND
 from swarmctl.diagnose.check import Check, note, quoted_command, warning
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.text import listed
 
 MAX_DELAY: Final = 120 * SECOND

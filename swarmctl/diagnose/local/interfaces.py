@@ -9,7 +9,7 @@ from swarm.contract import VXLAN_PORT
 from swarmctl.diagnose.check import Check, passed, warning
 
 Links = Sequence[Mapping[str, Any]]
-"""Network interfaces in the format of :func:`swarmctl.diagnose.netstate.dump`."""
+"""Network interfaces in the format of :func:`swarmctl.diagnose.local.netstate.dump`."""
 
 LIKELY_VNIS: Final = range(4096, 8192)
 """The VNIs that a swarm allocates first, which other VXLAN devices should avoid."""

@@ -17,9 +17,9 @@ from swarm.reports.facts import (
 )
 from swarm.settings.bridging import asks_for_bridge
 from swarmctl.diagnose.check import Check, failed, first_failure, passed
-from swarmctl.diagnose.foreign import Report, describe, judge_networks, judge_unreachable
-from swarmctl.diagnose.names import Located, Names
 from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.paths.foreign import Report, describe, judge_networks, judge_unreachable
+from swarmctl.diagnose.paths.names import Located, Names
 
 TIMEOUT: Final = 8.0
 """Timeout in seconds for a node to read the configuration of its containers."""

@@ -13,7 +13,7 @@ from swarm.errors import UnimplementedError
 from swarm.model import NodeState
 from swarm.reports.facts import NodeFacts, NodeQuestion, Question, StallsQuestion
 from swarm.reports.rollout import RolloutReport
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.text import natural
 

@@ -12,7 +12,7 @@ from swarm.model import Network
 from swarm.reports.overlaps import SubnetOverlap
 from swarm.settings.routes import node_routes, overlap_warning
 from swarmctl.diagnose.check import Check, note, warning
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 
 MAX_OVERLAPS: Final = 5
 """Maximum number of overlaps with local networks that are listed for one node."""

@@ -11,11 +11,11 @@ from typing import Final
 
 from swarm.reports.facts import ConnectionFacts, ListenerFacts, PathFacts, PolicyFacts, ProbeFacts
 from swarm.util.ip import MAX_CONTROL_PACKET
-from swarmctl.diagnose.avoidance import judge_avoidance
 from swarmctl.diagnose.check import Check, Status, data_path_port, failed, passed, unknown, warning
-from swarmctl.diagnose.encryption import judge_encrypted_path
-from swarmctl.diagnose.names import Located, Names
-from swarmctl.diagnose.policy import judge_policy
+from swarmctl.diagnose.paths.avoidance import judge_avoidance
+from swarmctl.diagnose.paths.encryption import judge_encrypted_path
+from swarmctl.diagnose.paths.names import Located, Names
+from swarmctl.diagnose.paths.policy import judge_policy
 
 OWN_TABLES: Final = "overswarm-"
 """Name prefix of the agent's nftables tables."""

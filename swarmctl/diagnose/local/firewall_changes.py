@@ -16,8 +16,8 @@ from swarm.contract import MESH_DEVICE
 from swarm.linux.firewall import ACCEPT, DROP, RETURN, UNKNOWN, Filter, Packet, Rule, acts_as_policy
 from swarm.reports.mesh import MESH_ADDRESSES
 from swarmctl.diagnose.check import Check, warning
-from swarmctl.diagnose.compat_checks import bypassed_allowlist
-from swarmctl.diagnose.firewall_connections import InboundConnection, Interface
+from swarmctl.diagnose.health.compat_checks import bypassed_allowlist
+from swarmctl.diagnose.local.firewall_connections import InboundConnection, Interface
 
 MESH_ADDRESS: Final = str(MESH_ADDRESSES[4])
 MESH: Final = Interface(MESH_DEVICE, MESH_ADDRESS)

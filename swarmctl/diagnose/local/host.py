@@ -20,10 +20,10 @@ from swarm.contract import GOSSIP_PORT, KEEPER_NAME, MANAGER_PORT, VXLAN_PORT
 from swarm.errors import DeadlineError, HostError
 from swarm.linux import cgroups
 from swarm.linux.distribution import how_to_install
-from swarmctl.diagnose import interfaces, netstate
 from swarmctl.diagnose.check import Check, failed, note, passed, unknown, warning
-from swarmctl.diagnose.cluster import check_disk
-from swarmctl.diagnose.firewall import check_firewall
+from swarmctl.diagnose.health.cluster import check_disk
+from swarmctl.diagnose.local import interfaces, netstate
+from swarmctl.diagnose.local.firewall import check_firewall
 from swarmctl.docker_snap import snap_problem
 
 PROGRAMS: Final = {"swarm process run": ("conmon", "crun", "tini-static"), "swarm lab": ("ip",)}

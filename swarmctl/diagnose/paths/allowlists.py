@@ -14,7 +14,7 @@ from swarm.settings.allowlists import CLIENTS
 from swarm.util.ip import IPAddress
 from swarm.util.port_ranges import MAX_LISTED_PORTS
 from swarmctl.diagnose.check import Check, failed, passed, unknown
-from swarmctl.diagnose.names import Names
+from swarmctl.diagnose.paths.names import Names
 
 FAULT: Final = "unlisted-client"
 

@@ -9,7 +9,7 @@ from swarm.model import Network, PublishMode
 from swarm.settings.addressing import port_key
 from swarm.util.port_ranges import show_ranges
 from swarmctl.diagnose.check import Check, note, warning
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.text import listed
 
 

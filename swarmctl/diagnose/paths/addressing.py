@@ -9,7 +9,7 @@ from swarm.model import Service
 from swarm.settings import addressing
 from swarm.util.ip import IPAddress
 from swarmctl.diagnose.check import Check, failed
-from swarmctl.diagnose.names import Names
+from swarmctl.diagnose.paths.names import Names
 
 
 def explain(check: Check, names: Names, port: int, services: Iterable[Service]) -> Check:

@@ -15,7 +15,6 @@ from swarm.model import NodeState
 from swarm.reports.facts import DiskFacts
 from swarm.reports.problems import Problem
 from swarm.util.durations import DAY, SECOND
-from swarmctl.diagnose.avoidance import judge_avoidance
 from swarmctl.diagnose.check import (
     Check,
     Status,
@@ -26,15 +25,16 @@ from swarmctl.diagnose.check import (
     unknown,
     warning,
 )
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.compat_checks import judge_confinement
-from swarmctl.diagnose.compat_problems import fast_path_problem, host_problems
-from swarmctl.diagnose.encryption import judge_encrypted_paths
-from swarmctl.diagnose.members import judge_managers, judge_nodes, judge_stalls
-from swarmctl.diagnose.path import judge_probe
-from swarmctl.diagnose.policy_findings import judge_specs
-from swarmctl.diagnose.services import all_is_well, judge_services
-from swarmctl.diagnose.subnets import judge_subnets
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.compat_checks import judge_confinement
+from swarmctl.diagnose.health.compat_problems import fast_path_problem, host_problems
+from swarmctl.diagnose.health.members import judge_managers, judge_nodes, judge_stalls
+from swarmctl.diagnose.health.policy_findings import judge_specs
+from swarmctl.diagnose.health.services import all_is_well, judge_services
+from swarmctl.diagnose.health.subnets import judge_subnets
+from swarmctl.diagnose.paths.avoidance import judge_avoidance
+from swarmctl.diagnose.paths.encryption import judge_encrypted_paths
+from swarmctl.diagnose.paths.path import judge_probe
 
 MAX_SKEW: Final = 2 * SECOND
 """Largest clock difference between nodes that causes no warning, in nanoseconds."""

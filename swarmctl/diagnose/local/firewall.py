@@ -18,9 +18,9 @@ from swarm.errors import HostError
 from swarm.linux.firewall import ACCEPT, DROP, UNKNOWN, Condition, Filter, Rule
 from swarm.linux.firewall_reader import read_filters
 from swarm.linux.interface_names import is_guest_interface
-from swarmctl.diagnose import netstate
 from swarmctl.diagnose.check import Check, data_path_port, passed, unknown, warning
-from swarmctl.diagnose.firewall_changes import (
+from swarmctl.diagnose.local import netstate
+from swarmctl.diagnose.local.firewall_changes import (
     MESH,
     OWN_DEVICES,
     RUN_AND_SAVE,
@@ -28,7 +28,7 @@ from swarmctl.diagnose.firewall_changes import (
     is_iptables_forward,
     judge_changes,
 )
-from swarmctl.diagnose.firewall_connections import (
+from swarmctl.diagnose.local.firewall_connections import (
     InboundConnection,
     Interface,
     admits_anyone,

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from swarmctl.diagnose.check import Check, failed, note, passed, quoted_command, warning
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.policy.findings import SERVICE, Finding
 
 _NAME: Final = "policy"

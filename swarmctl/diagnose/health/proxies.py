@@ -8,7 +8,7 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.client import Client
 from swarmctl.diagnose.check import Check, warning
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.warnings import traefik
 
 

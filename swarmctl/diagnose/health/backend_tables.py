@@ -14,10 +14,10 @@ from swarm.reports.facts import (
     AnnouncementsQuestion,
     Question,
 )
-from swarmctl.diagnose.backends import Stale, find_stale, judge_stale, unchecked_nodes
 from swarmctl.diagnose.check import Check, passed, unknown
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.collect import QUICK_TIMEOUT
+from swarmctl.diagnose.health.backends import Stale, find_stale, judge_stale, unchecked_nodes
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.collect import QUICK_TIMEOUT
 from swarmctl.diagnose.nodes import Nodes
 
 PAUSES: Final = (1.0, 2.0, 3.0, 4.0)

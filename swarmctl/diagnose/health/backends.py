@@ -11,7 +11,7 @@ from swarm.docker.task_templates import task_name
 from swarm.model import Node, NodeState, Task, TaskState
 from swarm.reports.facts import AnnouncementFacts
 from swarmctl.diagnose.check import Check, failed, warning
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.text import natural
 
 MAX_EXAMPLES: Final = 3

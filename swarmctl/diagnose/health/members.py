@@ -17,8 +17,8 @@ from swarm.reports.restore import NOT_CONNECTED, is_unseen, reconnect_command
 from swarm.reports.stalls import Part, Stall, explain
 from swarm.settings.local_data import unprotected_data
 from swarmctl.diagnose.check import Check, failed, note, passed, warning
-from swarmctl.diagnose.cluster_facts import ClusterFacts
-from swarmctl.diagnose.compat_problems import split_status, status_problem
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.compat_problems import split_status, status_problem
 from swarmctl.text import listed
 
 _PLAIN_NAME: Final = re.compile(r"(?!self$)\w[\w.-]*", re.ASCII)

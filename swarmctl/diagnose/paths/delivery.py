@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from swarm.reports.facts import ConnectionFacts, DeliveryFacts, PathFacts
 from swarm.settings.network_options import MULTICAST_OPTION, RATE_OPTION, Scope
 from swarmctl.diagnose.check import Check, failed, passed, warning
-from swarmctl.diagnose.names import Located
+from swarmctl.diagnose.paths.names import Located
 
 GROUPS = frozenset({"multicast", "broadcast"})
 

@@ -11,7 +11,7 @@ from swarm.images.reference import is_swarm_image, parse
 from swarm.model import NodeRole, Service
 from swarm.specs import container_of
 from swarmctl.diagnose.check import Check, failed, note, passed, unknown, warning
-from swarmctl.diagnose.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 
 
 def check_images(client: Client, facts: ClusterFacts) -> Iterator[Check]:
