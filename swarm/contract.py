@@ -39,6 +39,12 @@ MANAGER_SOCKET: Final = "manager/control.sock"
 MANAGER_READ_SOCKET: Final = "manager/reads.sock"
 """Path of the manager's socket for direct reads, relative to the run directory."""
 
+MANAGER_ROLE_FILE: Final = "is-manager"
+"""Name of an empty file that the daemon keeps in the run directory while its node is a manager.
+
+The API process checks it before each direct read, which costs far less than asking the daemon.
+"""
+
 DAEMON_READ_SOCKET: Final = "info.sock"
 """File name of the daemon's socket for direct reads, in the run directory."""
 

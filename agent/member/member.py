@@ -116,7 +116,6 @@ class Member:
     :mod:`agent.member.addressing` moves it to new addresses.
 
     Attributes:
-        info: the node's identity, role and addresses, or None outside a cluster.
         manager: this node's manager process, or None on a worker.
         running: the session, networks and gossip. None outside a cluster, and between a failure and
             the next attempt.
@@ -146,7 +145,7 @@ class Member:
     ) -> None:
         self._parts = parts
         self.settings = settings
-        self.info: MemberInfo | None = None
+        self._info: MemberInfo | None = None
         self.manager: ManagerProcess | None = None
         self.running: RunningMember | None = None
         self.ready = asyncio.Event()
@@ -221,6 +220,7 @@ class Member:
         try:
             self.info = await self.state_dir.load()
         except HostError as error:
+            self.info = None  # This withdraws the role that the last run published.
             self.damage = (
                 f"{error}. To rebuild it, run 'swarm node set-address' with the address options "
                 "that this node joined with, if any; or run 'swarm leave --force' and join again"
@@ -228,6 +228,16 @@ class Member:
             log.warning("member.damaged", reason=self.damage)
 
     # -- status ------------------------------------------------------------------------------
+
+    @property
+    def info(self) -> MemberInfo | None:
+        """The node's identity, role and addresses, or None outside a cluster."""
+        return self._info
+
+    @info.setter
+    def info(self, info: MemberInfo | None) -> None:
+        self._info = info
+        self.run_dir.publish_role(is_manager=info is not None and info.manager)
 
     @property
     def lifecycle(self) -> Lifecycle:

@@ -52,6 +52,7 @@ from swarm.contract import (
     ETCD_STATE,
     IMAGES,
     MANAGER_CONFIG,
+    MANAGER_ROLE_FILE,
     RAFT,
 )
 from swarm.errors import HostError, PreconditionError, SwarmError
@@ -384,6 +385,17 @@ class RunDirectory:
     def has_routers(self) -> bool:
         """Whether a data plane has run since the host booted, and was not removed."""
         return (self.path / "netns").exists()
+
+    def publish_role(self, *, is_manager: bool) -> None:
+        """Tell the API process whether it may read directly from the manager process."""
+        path = self.path / MANAGER_ROLE_FILE
+        try:
+            if is_manager:
+                path.touch(mode=0o600)
+            else:
+                path.unlink(missing_ok=True)
+        except OSError as error:
+            log.warning("state.role.unpublished", reason=str(error))
 
     def load_session(self) -> SavedSession:
         try:

@@ -23,6 +23,7 @@ from swarm.api.docker.swarmkit import control_pb2
 from swarm.errors import UnimplementedError
 from swarm.identity.certs import PeerIdentity
 from swarm.model import NodeRole
+from swarm.net.direct_reads import MANAGER_READS
 
 LAG_SECONDS: Final = 0.25
 """Longest time that a follower spends on a read before it asks the leader."""
@@ -31,9 +32,7 @@ FORWARD_SECONDS: Final = 10.0
 """How long a follower that was too slow leaves all reads to the leader."""
 
 _CONTROL: Final = control_pb2.DESCRIPTOR.services_by_name["Control"]
-_LISTS: Final = {
-    method.name: method for method in _CONTROL.methods if method.name.startswith("List")
-}
+_LISTS: Final = {name: _CONTROL.methods_by_name[name] for name in MANAGER_READS}
 
 
 class DirectReads:

@@ -3,7 +3,8 @@
 A connection carries one call at a time. A request is a frame with the name of an RPC and its
 protobuf message, and so is the response. There are no error responses: a server that cannot answer
 closes the connection, and the client repeats the call over gRPC, which waits, retries and explains
-failures. The same happens if the server runs a release without this socket.
+failures. The same happens if the server runs a release without this socket. Both sides count
+these fallbacks, because only the server knows why it closed a connection.
 """
 
 from __future__ import annotations
@@ -12,17 +13,30 @@ import asyncio
 import contextlib
 import socket
 import struct
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, TypeAlias
 
 import structlog
 
-from swarm.errors import SwarmError
+from swarm.errors import InvariantError, SwarmError
 from swarm.net import sockets
 
 MAX_CONNECTIONS: Final = 32
 """Maximum number of connections to a server, and so of the responses that it holds in memory."""
+
+MANAGER_READS: Final = (
+    "ListClusters",
+    "ListConfigs",
+    "ListNetworks",
+    "ListNodes",
+    "ListSecrets",
+    "ListServices",
+    "ListServiceStatuses",
+    "ListTasks",
+)
+"""The methods of the Control service that a manager answers directly."""
 
 _HEADER: Final = struct.Struct("!BI")
 """The lengths of a frame's name and message."""
@@ -33,14 +47,32 @@ Answer: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
 log = structlog.get_logger(__name__)
 
 
+class Fallbacks:
+    """Counts the calls on one socket that were left to gRPC, by reason."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._counts: Counter[str] = Counter()
+
+    def count(self, reason: str) -> None:
+        """Count a call. The total is logged whenever it has doubled, so polls cause few lines."""
+        self._counts[reason] += 1
+        total = self._counts[reason]
+        if total.bit_count() == 1:
+            log.info("read.fallback", socket=str(self._path), reason=reason, total=total)
+
+
 async def serve_reads(path: Path, answer: Answer) -> None:
     """Answer calls on a socket that only this user can open, until cancelled."""
     slots = asyncio.Semaphore(MAX_CONNECTIONS)
+    fallbacks = Fallbacks(path)
 
     async def handle(sock: socket.socket, _address: object) -> None:
-        if not slots.locked():
-            async with slots:
-                await _serve_connection(sock, answer)
+        if slots.locked():
+            fallbacks.count("TOO_MANY_CONNECTIONS")
+            return
+        async with slots:
+            await _serve_connection(sock, answer, fallbacks)
 
     def report(error: OSError) -> None:
         log.warning("accept.failed", socket=str(path), reason=str(error))
@@ -50,16 +82,19 @@ async def serve_reads(path: Path, answer: Answer) -> None:
         await sockets.serve(listener, handle, report)
 
 
-async def _serve_connection(sock: socket.socket, answer: Answer) -> None:
+async def _serve_connection(sock: socket.socket, answer: Answer, fallbacks: Fallbacks) -> None:
     try:
         with contextlib.closing(await _Connection.open(sock)) as connection:
             while True:
                 method, request = await connection.receive()
                 await connection.send(method, await answer(method, request))
-    except (SwarmError, OSError, EOFError):
-        pass
-    except Exception:
-        log.exception("read.failed")
+    except (ConnectionError, EOFError):
+        pass  # The client has gone.
+    except Exception as error:
+        status = error.status if isinstance(error, SwarmError) else InvariantError.status
+        fallbacks.count(status)
+        if status == InvariantError.status:
+            log.exception("read.failed")
 
 
 class ReadClient:
@@ -68,25 +103,27 @@ class ReadClient:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._idle: list[_Connection] = []
-
-    @property
-    def is_connected(self) -> bool:
-        """Whether a connection from an earlier call is available."""
-        return bool(self._idle)
+        self.fallbacks = Fallbacks(path)
 
     async def call(self, method: str, request: bytes) -> bytes | None:
         """Return the response, or None if the call must go over gRPC. The caller sets a timeout."""
-        with contextlib.suppress(OSError, EOFError):
+        try:
             connection = self._idle.pop() if self._idle else await self._connect()
-            try:
-                await connection.send(method, request)
-                _, response = await connection.receive()
-            except BaseException:
-                connection.close()  # A late response must not be taken for that of the next call.
-                raise
-            self._idle.append(connection)
-            return response
-        return None
+        except OSError:
+            self.fallbacks.count("CANNOT_CONNECT")
+            return None
+        try:
+            await connection.send(method, request)
+            _, response = await connection.receive()
+        except (OSError, EOFError):
+            connection.close()
+            self.fallbacks.count("CLOSED_BY_SERVER")
+            return None
+        except BaseException:
+            connection.close()  # A late response must not be taken for that of the next call.
+            raise
+        self._idle.append(connection)
+        return response
 
     def close(self) -> None:
         while self._idle:

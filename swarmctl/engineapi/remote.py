@@ -115,7 +115,7 @@ class RemoteAccess:
         names |= {info.hostname, info.advertise_addr, info.data_path_addr} - {""}
         key, csr = new_key_and_csr()
         request = scheduler_pb2.IssueServerCertificateRequest(csr=csr, names=sorted(names))
-        answer = await self._daemon.manager("IssueServerCertificate", request)
+        answer = await self._daemon.certificates.IssueServerCertificate(request)
         return Credentials(root_pem=answer.root, cert_pem=answer.certificate, key_pem=key)
 
 

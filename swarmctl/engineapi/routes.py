@@ -80,14 +80,14 @@ ROUTES: Final[dict[tuple[str, str], Handler]] = {
     ("GET", "/tasks/{name}/logs"): logs.task_logs,
     ("GET", "/secrets"): secrets_configs.list_,
     ("GET", "/secrets/{name}"): secrets_configs.inspect,
-    ("POST", "/secrets/create"): secrets_configs.create,
-    ("POST", "/secrets/{name}/update"): secrets_configs.update,
-    ("DELETE", "/secrets/{name}"): secrets_configs.remove,
+    ("POST", "/secrets/create"): secrets_configs.create_secret,
+    ("POST", "/secrets/{name}/update"): secrets_configs.update_secret,
+    ("DELETE", "/secrets/{name}"): secrets_configs.remove_secret,
     ("GET", "/configs"): secrets_configs.list_,
     ("GET", "/configs/{name}"): secrets_configs.inspect,
-    ("POST", "/configs/create"): secrets_configs.create,
-    ("POST", "/configs/{name}/update"): secrets_configs.update,
-    ("DELETE", "/configs/{name}"): secrets_configs.remove,
+    ("POST", "/configs/create"): secrets_configs.create_config,
+    ("POST", "/configs/{name}/update"): secrets_configs.update_config,
+    ("DELETE", "/configs/{name}"): secrets_configs.remove_config,
 }
 
 _OURS: Final = frozenset({"swarm", "nodes", "services", "tasks", "secrets", "configs", "ui"})

@@ -13,6 +13,7 @@ from typing import Any, Final
 from fuzz import rpc
 from fuzz.source import JSON_TEXTS, Source
 from manager.rpc.access import Caller
+from manager.rpc.server import parse_untrusted
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.json_fields import FORMS
 from swarm.errors import InvariantError, SwarmError
@@ -68,14 +69,16 @@ class _Daemon(Daemon):
     def __init__(self, manager: rpc.Manager, *, in_swarm: bool) -> None:
         self._node_id = rpc.MANAGER if in_swarm else ""
         self._manager = manager
+        self._create_stubs(metadata=())
 
     async def info(self, *, limit: float = 0) -> local_pb2.InfoResponse:
         return local_pb2.InfoResponse(node_id=self._node_id, manager=bool(self._node_id))
 
-    async def local(self, method: str, request: Any, *, limit: float = 0) -> Any:
+    async def _call_daemon(self, path: str, request: bytes, seconds: float) -> bytes:
         raise RefusedError(503, "not here")
 
-    async def manager(self, method: str, request: Any) -> Any:
+    async def _call_manager(self, path: str, request: bytes, seconds: float) -> bytes:
+        method = path.rpartition("/")[2]
         handler, descriptor = next(
             (getattr(service.handler, method), each)
             for service, each in self._manager.methods
@@ -84,14 +87,13 @@ class _Daemon(Daemon):
         identity = Identity(node_id=rpc.MANAGER, cluster_id="c", role=Role.MANAGER)
         peer = PeerIdentity(address="192.0.2.1:1", identity=identity)
         try:
-            answer = await handler(request, Caller(peer=peer, local=True, call=method))
-            return rpc.response_of(descriptor, answer)
+            message = parse_untrusted(descriptor, request)
+            answer = await handler(message, Caller(peer=peer, local=True, call=method))
+            return rpc.response_of(descriptor, answer).SerializeToString()
         except InvariantError:
             raise
         except SwarmError as error:
             raise manager_refusal(error.status, str(error), await self.info()) from error
-
-    read = manager
 
 
 def _recorded() -> list[tuple[str, str, Any]]:

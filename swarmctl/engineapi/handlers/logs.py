@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote_plus
 
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
+from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.frames import error_frame, frame
 from swarm.docker.times import format_second
 from swarm.util.durations import SECOND
@@ -24,16 +25,16 @@ _FRAMES_SINCE: Final = (1, 42)
 
 
 async def service_logs(call: Call) -> StreamResponse:
-    service = await call.daemon.find("service", call.name)
+    service = await call.daemon.services.find(call.name)
     return await _logs(call, service.spec.task, pb.LogSelector(service_ids=[service.id]))
 
 
 async def task_logs(call: Call) -> StreamResponse:
-    task = await call.daemon.find("task", call.name)
+    task = await call.daemon.tasks.find(call.name)
     return await _logs(call, task.spec, pb.LogSelector(task_ids=[task.id]))
 
 
-async def _logs(call: Call, spec: Any, selector: pb.LogSelector) -> StreamResponse:
+async def _logs(call: Call, spec: specs_pb2.TaskSpec, selector: pb.LogSelector) -> StreamResponse:
     streams = [number for number, name in _STREAMS.items() if call.flag(name)]
     if not streams:
         raise RefusedError(400, "must specify at least one of 'stdout' or 'stderr'")

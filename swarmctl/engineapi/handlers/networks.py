@@ -142,19 +142,19 @@ async def inspect(call: Call) -> Response:
     endpoints = local_pb2.ListEndpointsResponse()
     request = local_pb2.ListEndpointsRequest(network=network.id)
     try:
-        endpoints = await call.daemon.local("ListEndpoints", request)
+        endpoints = await call.daemon.local.ListEndpoints(request)
     except RefusedError as error:
         if error.code != 404:  # 404 means that no local container uses the network
             raise
     result = network_json(network, endpoints, verbose=call.flag("verbose"))
     info = await call.daemon.info()
     if endpoints.local:
-        gossip = await call.daemon.local("GossipStatus", local_pb2.GossipStatusRequest())
+        gossip = await call.daemon.local.GossipStatus(local_pb2.GossipStatusRequest())
         own = {"Name": gossip.self_name, "IP": info.advertise_addr}
         result["Peers"] = [own, *result.get("Peers", ())]
     if call.flag("verbose"):
-        filters = {"network_ids": [network.id]}
-        services = await call.daemon.list("service", **filters) if known.from_managers else ()
+        ids = [network.id]
+        services = await call.daemon.services.list(network_ids=ids) if known.from_managers else ()
         if shown := services_json(network.id, endpoints, services, info.advertise_addr):
             result["Services"] = shown
     if known.from_managers and call.version >= _STATUS_SINCE:
@@ -166,7 +166,7 @@ async def _status(call: Call, network_id: str) -> Json:
     """Return the ``Status`` field of a network, which counts its addresses in the whole swarm."""
     request = networks_pb2.GetAddressUsageRequest(network_id=network_id)
     try:
-        response = await call.daemon.manager("GetAddressUsage", request)
+        response = await call.daemon.network_status.GetAddressUsage(request)
     except RefusedError as error:
         if error.reason == "UNIMPLEMENTED":  # Compatibility with 0.4 and earlier
             return {}
@@ -215,13 +215,13 @@ async def create(call: Call) -> Response:
         raise RefusedError(403, _WORKER)
     request = control_pb2.CreateNetworkRequest(spec=network_spec(values))
     name = request.spec.annotations.name
-    taken = await call.daemon.list("network", names=[name])
+    taken = await call.daemon.networks.list(names=[name])
     # The engine could not attach containers to a second network with the name of one of its own.
     other = await _engine_network(call, name) if name else None
     if taken or (other and other["Name"] == name and other["Driver"] != ENGINE_DRIVER):
         raise _name_is_taken(name)
     try:
-        created = await call.daemon.manager("CreateNetwork", request)
+        created = await call.daemon.control.CreateNetwork(request)
     except RefusedError as error:
         if error.code == 403:  # dockerd makes these checks before it calls the manager
             raise RefusedError(403, error.detail) from error
@@ -270,7 +270,7 @@ async def prune(call: Call) -> Response:
             continue
         try:
             request = control_pb2.RemoveNetworkRequest(network_id=network.id)
-            await call.daemon.manager("RemoveNetwork", request)
+            await call.daemon.control.RemoveNetwork(request)
         except RefusedError as error:
             if error.reason not in {"FAILED_PRECONDITION", "NOT_FOUND"}:  # in use, or gone
                 raise
@@ -299,7 +299,7 @@ async def remove(call: Call) -> Response:
     if network is None:
         return await _ask_engine(call)
     request = control_pb2.RemoveNetworkRequest(network_id=network.id)
-    await call.daemon.manager("RemoveNetwork", request)
+    await call.daemon.control.RemoveNetwork(request)
     return answer(status=204)
 
 
@@ -335,10 +335,10 @@ def drop_swarm_id(endpoint: object) -> None:
 
 async def _service_networks(call: Call, texts: Collection[str]) -> list[objects_pb2.Network]:
     """Return the stored networks that match the names or IDs, plus the predefined networks."""
-    stored = await call.daemon.networks(texts)
+    stored = await call.daemon.matching_networks(texts)
     if any(network.id.startswith(text) for network in PREDEFINED for text in texts):
         # A swarm migrated from Docker stores the predefined networks under different IDs.
-        stored = [*stored, *await call.daemon.list("network", names=_PREDEFINED_NAMES)]
+        stored = [*stored, *await call.daemon.networks.list(names=_PREDEFINED_NAMES)]
         stored = list({network.id: network for network in stored}.values())
     names = {network.spec.annotations.name for network in stored}
     missing = [network for network in PREDEFINED if network.spec.annotations.name not in names]
@@ -410,10 +410,10 @@ async def _ask_engine(call: Call, body: Json | None = None) -> Response:
 async def _used_networks(call: Call, known: KnownNetworks) -> set[str]:
     """Return the IDs of the networks in use. Without the managers, only local endpoints count."""
     if not known.from_managers:
-        endpoints = await call.daemon.local("ListEndpoints", local_pb2.ListEndpointsRequest())
+        endpoints = await call.daemon.local.ListEndpoints(local_pb2.ListEndpointsRequest())
         return {endpoint.network_id for endpoint in endpoints.local}
-    tasks = await call.daemon.list("task")
-    services = await call.daemon.list("service")
+    tasks = await call.daemon.tasks.list()
+    services = await call.daemon.services.list()
     running = types_pb2.TASK_STATE_RUNNING
     used: set[str] = set()
     for task in tasks:

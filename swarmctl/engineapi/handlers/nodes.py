@@ -14,8 +14,7 @@ from swarmctl.engineapi.transport.responses import Response, answer, answer_list
 
 async def list_(call: Call) -> Response:
     filters = call.filters(("name", "id", "label", "role", "membership", "node.label"))
-    nodes = await call.daemon.list(
-        "node",
+    nodes = await call.daemon.nodes.list(
         name_prefixes=filters.get("name", ()),
         id_prefixes=filters.get("id", ()),
         labels=labels_of(filters.get("label", ())),
@@ -27,7 +26,7 @@ async def list_(call: Call) -> Response:
 
 
 async def inspect(call: Call) -> Response:
-    node = await call.daemon.find("node", call.name)
+    node = await call.daemon.nodes.find(call.name)
     if not call.flag("networks") and not call.flag("warnings"):
         return answer_text(to_text(node))
     result = to_json(node)
@@ -43,14 +42,13 @@ async def inspect(call: Call) -> Response:
 
 
 async def update(call: Call) -> Response:
-    node = await call.daemon.find("node", call.name)
+    node = await call.daemon.nodes.find(call.name)
     spec, _ = read_spec(specs_pb2.NodeSpec, await call.body())
     spec.membership = node.spec.membership
     # Compatibility with 0.3 and earlier: the CLI requests the warnings with the update.
     wants_warnings = call.flag("warnings")
     warnings = await drain_warnings(call, node.id) if wants_warnings else []
-    await call.daemon.manager(
-        "UpdateNode",
+    await call.daemon.control.UpdateNode(
         control_pb2.UpdateNodeRequest(
             node_id=node.id,
             node_version=types_pb2.Version(index=call.object_version()),
@@ -61,13 +59,13 @@ async def update(call: Call) -> Response:
 
 
 async def remove(call: Call) -> Response:
-    node = await call.daemon.find("node", call.name)
+    node = await call.daemon.nodes.find(call.name)
     request = control_pb2.RemoveNodeRequest(node_id=node.id, force=call.flag("force"))
-    await call.daemon.manager("RemoveNode", request)
+    await call.daemon.control.RemoveNode(request)
     return answer()
 
 
-def _numbers(kind: Any, name: str, filters: dict[str, list[str]]) -> list[int]:
+def _numbers(kind: Any, name: str, filters: dict[str, list[str]]) -> list[Any]:
     """Convert the values of the filter ``name`` to members of the protobuf enum ``kind``."""
     numbers = {key.rpartition("_")[2].lower(): number for key, number in kind.items()}
     try:

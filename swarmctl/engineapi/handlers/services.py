@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Final, TypeAlias
 
 from google.protobuf.json_format import MessageToDict
 
@@ -31,8 +31,10 @@ from swarmctl.engineapi.specs.service_specs import (
 from swarmctl.engineapi.specs.sticky import is_deployment, protect_data, unstick_warnings
 from swarmctl.engineapi.specs.traefik_warnings import traefik_warnings
 from swarmctl.engineapi.transport.responses import Response, answer, answer_list
-from swarmctl.engineapi.upstream.daemon import MAX_VALUES
+from swarmctl.engineapi.upstream.catalog import MAX_VALUES
 from swarmctl.warnings.access_warnings import access_warnings
+
+_Status: TypeAlias = control_pb2.ListServiceStatusesResponse.ServiceStatus
 
 _RUNTIMES: Final = ("container", PROCESS_KIND)
 _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLETE
@@ -40,8 +42,7 @@ _RUNNING, _COMPLETE = types_pb2.TASK_STATE_RUNNING, types_pb2.TASK_STATE_COMPLET
 
 async def list_(call: Call) -> Response:
     filters = call.filters(("name", "id", "label", "mode", "runtime"))
-    services = await call.daemon.list(
-        "service",
+    services = await call.daemon.services.list(
         name_prefixes=filters.get("name", ()),
         id_prefixes=filters.get("id", ()),
         labels=labels_of(filters.get("label", ())),
@@ -59,17 +60,17 @@ async def list_(call: Call) -> Response:
     return answer_list(texts)
 
 
-async def _statuses(call: Call, ids: Sequence[str]) -> dict[str, Any]:
+async def _statuses(call: Call, ids: Sequence[str]) -> dict[str, _Status]:
     statuses = {}
     for start in range(0, len(ids), MAX_VALUES):
         request = control_pb2.ListServiceStatusesRequest(services=ids[start : start + MAX_VALUES])
-        counted = await call.daemon.read("ListServiceStatuses", request)
+        counted = await call.daemon.control.ListServiceStatuses(request)
         statuses.update({status.service_id: status for status in counted.statuses})
     return statuses
 
 
 async def inspect(call: Call) -> Response:
-    service = await call.daemon.find("service", call.name)
+    service = await call.daemon.services.find(call.name)
     if call.flag("insertDefaults"):
         service.spec.CopyFrom(with_defaults(service.spec))
     return answer(to_json(service))
@@ -77,9 +78,9 @@ async def inspect(call: Call) -> Response:
 
 async def rollout(call: Call) -> Response:
     """Return a service's rollout report, in protobuf's JSON form. Docker lacks this route."""
-    service = await call.daemon.find("service", call.name)
+    service = await call.daemon.services.find(call.name)
     request = rollouts_pb2.ListRolloutsRequest(service_ids=[service.id])
-    reports = (await call.daemon.manager("ListRollouts", request)).reports
+    reports = (await call.daemon.rollouts.ListRollouts(request)).reports
     if not reports:
         raise not_found("service", call.name)
     return answer(MessageToDict(reports[0], always_print_fields_with_no_presence=True))
@@ -91,7 +92,7 @@ async def create(call: Call) -> Response:
     await constrain_for_older_managers(call, spec)
     if not spec.annotations.name:
         stem = random_name()
-        similar = await call.daemon.list("service", name_prefixes=[stem])
+        similar = await call.daemon.services.list(name_prefixes=[stem])
         spec.annotations.name = unused_name(
             stem, {service.spec.annotations.name for service in similar}
         )
@@ -101,7 +102,7 @@ async def create(call: Call) -> Response:
     warnings += await traefik_warnings(call, spec)
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
-    created = await call.daemon.manager("CreateService", request)
+    created = await call.daemon.control.CreateService(request)
     response: Json = {"ID": created.service.id}
     if warnings:
         response["Warnings"] = warnings
@@ -109,7 +110,7 @@ async def create(call: Call) -> Response:
 
 
 async def update(call: Call) -> Response:
-    service = await call.daemon.find("service", call.name)
+    service = await call.daemon.services.find(call.name)
     body = await call.body()
     spec, warnings = read_spec(specs_pb2.ServiceSpec, body)
     # For a service that runs a host command, the API shows its program as the image.
@@ -152,14 +153,14 @@ async def update(call: Call) -> Response:
             else control_pb2.UpdateServiceRequest.NONE
         ),
     )
-    await call.daemon.manager("UpdateService", request)
+    await call.daemon.control.UpdateService(request)
     return answer({"Warnings": warnings or None})
 
 
 async def remove(call: Call) -> Response:
-    service = await call.daemon.find("service", call.name)
+    service = await call.daemon.services.find(call.name)
     request = control_pb2.RemoveServiceRequest(service_id=service.id)
-    await call.daemon.manager("RemoveService", request)
+    await call.daemon.control.RemoveService(request)
     return answer()
 
 
@@ -189,8 +190,8 @@ async def list_tasks(call: Call) -> Response:
 
 
 async def inspect_task(call: Call) -> Response:
-    task = await call.daemon.find("task", call.name)
-    listed = await call.daemon.list("task", id_prefixes=[task.id], as_docker=True)
+    task = await call.daemon.tasks.find(call.name)
+    listed = await call.daemon.tasks.list(id_prefixes=[task.id], as_docker=True)
     shown = next((other for other in listed if other.id == task.id), task)
     return answer(to_json(_with_completion(shown)))
 
@@ -228,20 +229,16 @@ async def _tasks_of(
         request = control_pb2.ListTasksRequest(filters=filters)
         request.filters.service_ids.extend(service_ids)
         request.filters.node_ids.extend(node_ids)
-        response: control_pb2.ListTasksResponse = await call.daemon.read("ListTasks", request)
-        return response
+        return await call.daemon.control.ListTasks(request)
 
     lengths = set(map(len, services + nodes))
     if lengths == {ID_LENGTH}:  # Most clients send IDs, which need no lookup.
         response = await read(services, nodes)
         if response.ids_exist:
             return response.tasks
-    response = await read(await _ids(call, "service", services), await _ids(call, "node", nodes))
-    return response.tasks
-
-
-async def _ids(call: Call, kind: str, texts: list[str]) -> list[str]:
-    return [(await call.daemon.find(kind, text)).id for text in texts]
+    service_ids = [(await call.daemon.services.find(text)).id for text in services]
+    node_ids = [(await call.daemon.nodes.find(text)).id for text in nodes]
+    return (await read(service_ids, node_ids)).tasks
 
 
 def _states(texts: Sequence[str]) -> list[types_pb2.TaskState.ValueType]:
@@ -293,7 +290,7 @@ def _mode(service: objects_pb2.Service) -> str:
     return (service.spec.WhichOneof("mode") or "").replace("_", "-")
 
 
-def _status(status: Any) -> Json:
+def _status(status: _Status) -> Json:
     return {
         "RunningTasks": status.running_tasks,
         "DesiredTasks": status.desired_tasks,

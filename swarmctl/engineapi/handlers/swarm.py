@@ -79,7 +79,7 @@ async def init(call: Call) -> Response:
         snapshot_interval=spec.raft.snapshot_interval,
         max_snapshots=spec.raft.keep_old_snapshots,
     )
-    response = await call.daemon.local("Init", request, limit=JOIN_TIMEOUT)
+    response = await call.daemon.local.Init(request, timeout=JOIN_TIMEOUT)
     warnings = list(response.warnings)
     if not pools and subnet_size not in (0, _DEFAULT_SUBNET_SIZE):  # It may be unhashable.
         warnings.append("SubnetSize has no effect without DefaultAddrPool")
@@ -124,7 +124,7 @@ async def join(call: Call) -> Response:
         remote_addrs=values["remoteaddrs"],
         token=values.get("jointoken") or "",
     )
-    await call.daemon.local("Join", request, limit=JOIN_TIMEOUT)
+    await call.daemon.local.Join(request, timeout=JOIN_TIMEOUT)
     return answer()
 
 
@@ -132,7 +132,7 @@ async def leave(call: Call) -> Response:
     if not (await call.daemon.info()).node_id:
         raise RefusedError(503, NOT_IN_SWARM)
     request = local_pb2.LeaveRequest(force=call.flag("force"))
-    await _unavailable(call.daemon.local("Leave", request, limit=JOIN_TIMEOUT))
+    await _unavailable(call.daemon.local.Leave(request, timeout=JOIN_TIMEOUT))
     return answer()
 
 
@@ -142,8 +142,7 @@ async def update(call: Call) -> Response:
     spec.annotations.name = spec.annotations.name or _NAME
     if spec.annotations.name != _NAME:
         raise RefusedError(400, f'swarm spec must be named "{_NAME}"')
-    await call.daemon.manager(
-        "UpdateCluster",
+    await call.daemon.control.UpdateCluster(
         control_pb2.UpdateClusterRequest(
             cluster_id=cluster.id,
             cluster_version=types_pb2.Version(index=call.object_version()),
@@ -163,7 +162,7 @@ async def update(call: Call) -> Response:
 
 
 async def unlock_key(call: Call) -> Response:
-    response = await call.daemon.manager("GetUnlockKey", ca_pb2.GetUnlockKeyRequest())
+    response = await call.daemon.ca.GetUnlockKey(ca_pb2.GetUnlockKeyRequest())
     return answer(
         {"UnlockKey": format_unlock_key(response.unlock_key) if response.unlock_key else ""}
     )
@@ -176,7 +175,7 @@ async def unlock(call: Call) -> Response:
         raise RefusedError(503, NOT_IN_SWARM)
     request = _build(local_pb2.UnlockRequest, unlock_key=key or "")
     try:
-        await call.daemon.local("Unlock", request, limit=JOIN_TIMEOUT)
+        await call.daemon.local.Unlock(request, timeout=JOIN_TIMEOUT)
     except RefusedError as error:
         if status := _UNLOCK_STATUSES.get(str(error)):
             raise RefusedError(status, str(error)) from error

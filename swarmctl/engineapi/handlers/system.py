@@ -136,9 +136,9 @@ async def _swarm(call: Call, node: local_pb2.InfoResponse, *, local: bool = Fals
     if node.manager and node.lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
         if local:
             return {**result, "ControlAvailable": True}
-        daemon = call.daemon.optional()
+        daemon = call.daemon.optional
         try:
-            nodes, cluster = await asyncio.gather(daemon.list("node"), daemon.cluster())
+            nodes, cluster = await asyncio.gather(daemon.nodes.list(), daemon.cluster())
         except RefusedError as error:
             return {**result, "ControlAvailable": True, "Error": str(error)}
         result |= {

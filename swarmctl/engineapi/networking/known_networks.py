@@ -55,20 +55,20 @@ async def known_networks(
         return KnownNetworks(networks=[], outage=error)
     outage = None
     if node.manager:
-        daemon = call.daemon if is_required else call.daemon.optional()
+        daemon = call.daemon if is_required else call.daemon.optional
         labels = {STACK_LABEL: stack} if stack else {}
         try:
             if texts:
-                stored = await daemon.networks(texts)
+                stored = await daemon.matching_networks(texts)
             else:
-                stored = await daemon.list("network", labels=labels)
+                stored = await daemon.networks.list(labels=labels)
         except RefusedError as error:
             if is_required or error.code < 500:
                 raise
             outage = error
         else:
             return KnownNetworks(networks=_without_predefined(stored), from_managers=True)
-    answer = await call.daemon.local("ListLocalNetworks", local_pb2.ListLocalNetworksRequest())
+    answer = await call.daemon.local.ListLocalNetworks(local_pb2.ListLocalNetworksRequest())
     in_use = _without_predefined(local.network for local in answer.networks)
     return KnownNetworks(networks=in_use, outage=outage)
 

@@ -28,7 +28,7 @@ _MAX_NAMED_NODES: Final = 5
 async def overlap_warnings(call: Call, network: objects_pb2.Network) -> list[str]:
     """Return a warning if a new network hides addresses that the nodes have routes to."""
     try:
-        nodes = [codec.decode(Node, node) for node in await call.daemon.list("node")]
+        nodes = [codec.decode(Node, node) for node in await call.daemon.nodes.list()]
     except RefusedError:  # the network exists, so the request must not fail
         return []
     warning = overlap_warning(codec.decode(Network, network), node_routes(nodes))
@@ -41,7 +41,7 @@ async def encryption_warnings(call: Call, network: objects_pb2.Network) -> list[
         return []
     question = codec.encode(Question(node=NodeQuestion()))
     try:
-        node = (await call.daemon.local("Diagnose", question, limit=NETWORK_SECONDS)).node
+        node = (await call.daemon.local.Diagnose(question, timeout=NETWORK_SECONDS)).node
     except RefusedError:  # the network exists, so the request must not fail
         return []
     return [
@@ -56,7 +56,7 @@ async def wait_for_nodes(call: Call, network_id: str) -> list[str]:
     """Wait until the nodes can use a new attachable network, and return warnings if some cannot."""
     request = networks_pb2.AwaitNetworkRequest(network_id=network_id)
     try:
-        response = await call.daemon.manager("AwaitNetwork", request)
+        response = await call.daemon.network_status.AwaitNetwork(request)
     except RefusedError as error:
         if error.reason == "UNIMPLEMENTED":  # Compatibility with 0.4 and earlier
             return []

@@ -16,6 +16,6 @@ async def constrain_for_older_managers(call: Call, spec: specs_pb2.ServiceSpec) 
     if not is_swarm_image(spec.task.container.image):
         return
     reference = parse(spec.task.container.image)
-    managers = await call.daemon.list("node", roles=[types_pb2.NODE_ROLE_MANAGER])
+    managers = await call.daemon.nodes.list(roles=[types_pb2.NODE_ROLE_MANAGER])
     if any(IMAGES_LABEL not in node.description.engine.labels for node in managers):
         constraints.append(CONSTRAINT_PREFIX + reference.architecture)

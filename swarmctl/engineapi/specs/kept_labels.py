@@ -64,7 +64,7 @@ async def _drivers(call: Call, spec: ServiceSpec) -> set[str]:
     predefined = {network.id: codec.encode(network) for network in PREDEFINED}
     drivers = set()
     for config in spec.task.networks or spec.networks:
-        network = predefined.get(config.target) or await call.daemon.find("network", config.target)
+        network = predefined.get(config.target) or await call.daemon.networks.find(config.target)
         drivers.add(network.spec.driver_config.name or "overlay")
     return drivers
 

@@ -15,6 +15,7 @@ from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
 from swarm.settings.policy import ALLOW, STACK_LABEL
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.upstream.catalog import in_batches
 from swarmctl.policy.findings import Fault, Specs, selected_by
 from swarmctl.warnings.spec_warnings import MAX_WARNINGS
 
@@ -46,7 +47,7 @@ async def add_stack_problems(
     stack = next((value for key, _, value in pairs if key == STACK_LABEL), "")
     if not stack or not call.from_docker_command:
         return
-    services = await call.daemon.list("service", labels={STACK_LABEL: stack})
+    services = await call.daemon.services.list(labels={STACK_LABEL: stack})
     specs = await _specs(call, [service.spec for service in services])
     problems = {}
     for service in services:
@@ -70,11 +71,11 @@ async def _specs(call: Call, checked: Sequence[specs_pb2.ServiceSpec]) -> Specs:
     targets: set[str] = set()
     for spec in checked:
         targets.update(config.target for config in (*spec.task.networks, *spec.networks))
-    networks = {network.id: network.spec for network in await daemon.networks(targets)}
+    networks = {network.id: network.spec for network in await daemon.matching_networks(targets)}
     selected = selected_by(checked)
-    services = list(await daemon.list_by("service", "names", selected.services))
+    services = list(await daemon.services.with_names(selected.services))
     for stack in selected.stacks:
-        services += await daemon.list("service", labels={STACK_LABEL: stack})
+        services += await daemon.services.list(labels={STACK_LABEL: stack})
 
     def known() -> Specs:
         return Specs((*(service.spec for service in services), *checked), networks)
@@ -89,8 +90,8 @@ async def _specs(call: Call, checked: Sequence[specs_pb2.ServiceSpec]) -> Specs:
 
     if has_unmatched():
         # A rule matches no known client. Another service on these networks may match it.
-        services += await daemon.list_by("service", "network_ids", networks.keys())
+        services += await in_batches(networks, lambda ids: daemon.services.list(network_ids=ids))
         if selected.has_labels and has_unmatched():
             # The warning suggests a service that has the label but is on other networks.
-            services += await daemon.list("service")
+            services += await daemon.services.list()
     return known()

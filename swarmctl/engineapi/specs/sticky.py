@@ -74,11 +74,11 @@ async def drain_warnings(call: Call, node_id: str) -> list[str]:
     """
     states = [types_pb2.TASK_STATE_READY, types_pb2.TASK_STATE_RUNNING]
     slots: dict[str, set[int]] = {}
-    for task in await call.daemon.list("task", node_ids=[node_id], desired_states=states):
+    for task in await call.daemon.tasks.list(node_ids=[node_id], desired_states=states):
         slots.setdefault(task.service_id, set()).add(task.slot)
-    nodes = [codec.decode(Node, node) for node in await call.daemon.list("node")]
+    nodes = [codec.decode(Node, node) for node in await call.daemon.nodes.list()]
     warnings = []
-    for service in await call.daemon.list_by("service", "id_prefixes", slots.keys() - {""}):
+    for service in await call.daemon.services.with_ids(slots.keys() - {""}):
         spec = codec.decode(ServiceSpec, service.spec)
         name = spec.annotations.name
         if is_sticky(spec):

@@ -23,6 +23,7 @@ from support.harness.ports import free_port
 from support.store.etcd import TEST_LEASE_SECONDS, Etcd, running_etcd
 from support.waiting import until
 
+from agent.member.state import RunDirectory
 from manager.clock import Clock
 from manager.process.manager import Manager
 from manager.store import Transaction
@@ -312,6 +313,7 @@ class Swarm:
         """A link that leads an API server to the manager, where there is no daemon."""
         path = self.run_dir / DAEMON_SOCKET
         path.symlink_to(MANAGER_SOCKET)
+        RunDirectory(self.run_dir).publish_role(is_manager=True)
         return path
 
     @property

@@ -10,9 +10,11 @@ import threading
 
 import aiohttp
 import pytest
+from structlog.testing import capture_logs
 from support.store.manager_groups import Group, status
 from support.waiting import until
 
+from agent.member.state import RunDirectory
 from manager.raft import RaftLockedError
 from manager.raft.storage import RaftStorage
 from manager.rpc import direct_reads, forwarding
@@ -95,13 +97,27 @@ async def test_each_request_of_a_poll_is_one_direct_read(swarm, api_of, monkeypa
     service = await api.create("web")
     (node,) = swarm.view.nodes.all()
     direct = record(monkeypatch, ReadClient, "call")
-    over_grpc = record(monkeypatch, Daemon, "manager")
+    over_grpc = record(monkeypatch, Daemon, "_call_grpc")
     await api.ask("GET", "/networks", scope=["swarm"])
     assert await api.services() == {"web"}
     assert await api.ask("GET", "/tasks", service=[service], node=[node.id]) == []
     assert (await api.ask("GET", f"/nodes/{node.id}"))["ManagerStatus"]["Leader"]
     assert direct == ["ListNetworks", "ListServices", "ListTasks", "ListNodes"]
     assert over_grpc == []
+
+
+@only_raft
+async def test_an_open_connection_is_not_used_once_the_role_has_gone(swarm, api_of, monkeypatch):
+    api = await api_of(swarm)
+    direct = record(monkeypatch, ReadClient, "call")
+    through_daemon = record(monkeypatch, Daemon, "_call_grpc")
+    await api.services()
+    RunDirectory(swarm.run_dir).publish_role(is_manager=False)
+    with capture_logs() as logs:
+        await api.ask("GET", "/tasks")
+    assert direct == ["ListServices"]
+    assert through_daemon == ["/docker.swarmkit.v1.Control/ListTasks"]
+    assert [line["reason"] for line in logs if line["event"] == "read.fallback"] == ["NOT_MANAGER"]
 
 
 async def test_a_filter_that_only_looks_like_an_id_is_looked_up(swarm, api_of):

@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 
 import pytest
+from structlog.testing import capture_logs
 from support.waiting import until
 
-from swarm.errors import UnavailableError
+from swarm.errors import InvariantError, UnavailableError
 from swarm.net.direct_reads import MAX_CONNECTIONS, ReadClient, serve_reads
 
 
@@ -30,6 +31,8 @@ class Server:
         self.calls.append(method)
         if method == "Refuse":
             raise UnavailableError("no")
+        if method == "Break":
+            raise InvariantError("a bug")
         if method == "Wait":
             await self.proceed.wait()
         return bytes(8 << 20) if method == "Large" else request
@@ -47,6 +50,22 @@ async def server(tmp_path_factory):
 async def client(server):
     with contextlib.closing(ReadClient(server.path)) as client:
         yield client
+
+
+def totals(logs, reason):
+    return [line["total"] for line in logs if line.get("reason") == reason]
+
+
+async def test_fallbacks_are_counted_by_reason_and_a_bug_is_logged(server, client):
+    with capture_logs() as logs:
+        for method in ["Echo", *(7 * ["Refuse"]), "Break"]:
+            await client.call(method, b"")
+        await server.stop()
+        await client.call("Echo", b"")
+    assert totals(logs, "UNAVAILABLE") == [1, 2, 4]
+    assert totals(logs, "CLOSED_BY_SERVER") == [1, 2, 4, 8]
+    assert totals(logs, "INTERNAL") == totals(logs, "CANNOT_CONNECT") == [1]
+    assert [line["event"] for line in logs if line["log_level"] == "error"] == ["read.failed"]
 
 
 async def test_only_the_owner_can_connect(server):
@@ -80,7 +99,9 @@ async def test_calls_beyond_the_limit_are_left_to_grpc(server, client):
     requests = [bytes([number]) for number in range(MAX_CONNECTIONS)]
     calls = asyncio.gather(*(client.call("Wait", request) for request in requests))
     await until(lambda: len(server.calls) == MAX_CONNECTIONS)
-    assert await client.call("Echo", b"") is None
+    with capture_logs() as logs:
+        assert await client.call("Echo", b"") is None
+    assert totals(logs, "TOO_MANY_CONNECTIONS") == [1]
     server.proceed.set()
     assert await calls == requests
 

@@ -30,6 +30,7 @@ from agent.member.running import RunningMember
 from agent.member.state import MemberInfo, StateDirectory
 from agent.session.events import SessionPhase
 from agent.watched import Changes, Watched
+from swarm.contract import MANAGER_ROLE_FILE
 from swarm.errors import DeadlineError, HostError, UnavailableError
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import Credentials, Role
@@ -162,6 +163,7 @@ async def test_renewed_certificate_of_another_role_changes_the_role(tmp_path: Pa
             renewed = credentials(role)
             await member.running.install(renewed)  # type: ignore[union-attr]
             assert (member.manager is not None) is (role is Role.MANAGER)
+            assert (tmp_path / "run" / MANAGER_ROLE_FILE).exists() is (role is Role.MANAGER)
             assert KeyStore(tmp_path / "state" / "certificates").load() == renewed
 
 
