@@ -12,7 +12,7 @@ Start reading at ``client`` or ``convert``.
 - ``file_targets`` resolves the paths of secrets, configs and mounts in a container.
 - ``process`` reads dockerd's command line and configuration file, and ``reloads`` knows which
   settings it loses in a reload.
-- ``jobs`` interprets zero values in job specs.
+- ``defaults`` completes a service spec, and ``jobs`` interprets zero values in job specs.
 - ``predefined`` defines the networks ``host`` and ``bridge``.
 - ``address_pools`` finds free subnets in the pools of an engine.
 - ``network_options`` lists the driver options of overlay networks.

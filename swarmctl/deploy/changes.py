@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import Any, Final
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.docker.defaults import with_defaults
 from swarm.docker.jobs import job_size
 from swarm.images.reference import CONSTRAINT_PREFIX
 from swarm.settings import compose, labels
@@ -13,7 +14,6 @@ from swarmctl.deploy.files import set_file_ids
 from swarmctl.deploy.model import ClusterState
 from swarmctl.deploy.pins import pinned_node
 from swarmctl.deploy.specs import copy_of, labels_of, may_run_on, runs_once
-from swarmctl.engineapi.specs.service_specs import with_defaults
 
 _LABEL: Final = "label "
 """Prefix of the settings that stand for a service's labels."""

@@ -16,8 +16,8 @@ from swarmctl.deploy.name_conflicts import check_names
 from swarmctl.deploy.networks import PREDEFINED
 from swarmctl.deploy.port_conflicts import check_ports
 from swarmctl.deploy.specs import is_job, labels_of, may_run_on, mode_of, mounts_of, stack_of
-from swarmctl.policy.findings import Fault, Specs
 from swarmctl.text import listed
+from swarmctl.warnings.policy import Fault, Specs
 
 
 def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> None:

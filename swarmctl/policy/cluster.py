@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2
-from swarmctl.policy.findings import Specs
+from swarmctl.warnings.policy import Specs
 
 if TYPE_CHECKING:
     from swarm.client import Client

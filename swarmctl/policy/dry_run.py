@@ -21,7 +21,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.docker.convert import from_json
 from swarm.errors import HostError, InvalidArgumentError
-from swarmctl.policy.findings import Specs
+from swarmctl.warnings.policy import Specs
 
 TIMEOUT: Final = 60.0
 """Timeout for the docker command, in seconds."""

@@ -11,8 +11,8 @@ from swarm.scheduler import ClusterState
 from swarmctl.diagnose.check import Check, Status
 from swarmctl.diagnose.health.cluster import judge_cluster
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
-from swarmctl.policy.findings import Finding, Specs
 from swarmctl.ui.state import Json
+from swarmctl.warnings.policy import Finding, Specs
 
 MAX_FINDINGS: Final = 500
 

@@ -14,7 +14,10 @@ from typing import Final
 import structlog
 
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.contract import PROCESS_KIND
+from swarm.docker.defaults import with_defaults
 from swarm.docker.file_targets import file_path, mount_paths
+from swarm.docker.jobs import job_size
 from swarm.docker.network_options import SERIAL_OPTION, is_overlay_option
 from swarmctl.warnings.label_warnings import (
     ignored_container_labels,
@@ -34,6 +37,32 @@ def service_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
     labels = (label.warning for label in ignored_service_labels(spec))
     messages = chain(labels, _negative_values(spec.task), _hidden_files(spec.task))
     return _logged(spec.annotations.name, messages)
+
+
+def mode_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
+    """Return warnings about the settings that are of no use in a service's mode."""
+    mode = spec.WhichOneof("mode") or ""
+    size = job_size(spec)
+    warnings = []
+    if size.completions and not size.concurrent:
+        warnings.append("the job starts no task, because MaxConcurrent is 0")
+    if mode.startswith("global") and spec.task.placement.preferences:
+        warnings.append("--placement-pref has no effect on a global service")
+    default = with_defaults(specs_pb2.ServiceSpec()).rollback
+    if mode.endswith("job") and with_defaults(spec).rollback != default:
+        warnings.append("--rollback-* has no effect on a job, which has no rolling updates")
+    return warnings
+
+
+def swap_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
+    resources = spec.task.resources
+    has_swap = resources.HasField("swap_bytes")
+    is_process = spec.task.generic.kind == PROCESS_KIND
+    if is_process and (has_swap or resources.HasField("memory_swappiness")):
+        return ["--memory-swap and --memory-swappiness have no effect without an image"]
+    if has_swap and not resources.limits.memory_bytes:
+        return ["--memory-swap has no effect without --limit-memory"]
+    return []
 
 
 def network_warnings(spec: specs_pb2.NetworkSpec) -> list[str]:

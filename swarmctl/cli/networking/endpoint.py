@@ -237,7 +237,7 @@ def _targets(added: Sequence[str], removed: Sequence[str]) -> dict[str, str]:
 
 def _set_policy(client: Client, request: networks_pb2.SetPolicyRequest) -> None:
     from swarmctl.policy.cluster import read_specs
-    from swarmctl.policy.findings import Fault
+    from swarmctl.warnings.policy import Fault
 
     try:
         network = client.subnets.SetPolicy(request).network

@@ -14,7 +14,7 @@ from swarmctl.cli.parsing.options import flag, option, repeatable
 from swarmctl.cli.printing.output import print_objects, print_warning
 
 if TYPE_CHECKING:
-    from swarmctl.policy.findings import Finding, Specs
+    from swarmctl.warnings.policy import Finding, Specs
 
 
 @click.command()
@@ -58,7 +58,7 @@ def warn_before_deploying(host: str | None, arguments: Sequence[str], stdin: byt
     from swarm.model import ServiceSpec
     from swarm.reports.writers import sticky_warnings
     from swarmctl.policy.dry_run import read_stack
-    from swarmctl.policy.findings import SERVICE
+    from swarmctl.warnings.policy import SERVICE
 
     try:
         cluster = _cluster(host)
@@ -98,7 +98,7 @@ def _of_cluster(host: str | None, stack: str) -> list[Finding]:
 
 def _of_files(host: str | None, files: Iterable[str], name: str) -> list[Finding]:
     from swarmctl.policy.dry_run import read_stack
-    from swarmctl.policy.findings import Specs
+    from swarmctl.warnings.policy import Specs
 
     arguments = [*(f"--compose-file={file}" for file in files), name or "stack"]
     stdin = sys.stdin.buffer.read() if "-" in files else b""

@@ -23,7 +23,7 @@ from swarm.reports.facts import NodeFacts, ProbeFacts
 from swarm.reports.rollout import RolloutReport
 from swarm.reports.stalls import Stall
 from swarm.settings.local_data import is_sticky
-from swarmctl.policy.findings import Finding
+from swarmctl.warnings.policy import Finding
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,7 +8,7 @@ from typing import Final
 
 from swarmctl.diagnose.check import Check, failed, note, passed, quoted_command, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
-from swarmctl.policy.findings import SERVICE, Finding
+from swarmctl.warnings.policy import SERVICE, Finding
 
 _NAME: Final = "policy"
 

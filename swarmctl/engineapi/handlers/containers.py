@@ -24,9 +24,10 @@ from swarmctl.engineapi.networking.added_subnets import additional_copies, copy_
 from swarmctl.engineapi.networking.known_networks import known_networks
 from swarmctl.engineapi.networking.new_networks import engine_has, wait_for_engine
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.specs.compose_warnings import one_off_advice, second_writer_warnings
+from swarmctl.engineapi.specs.checks import second_writer_warnings
 from swarmctl.engineapi.transport.responses import Response
 from swarmctl.engineapi.versions import translate_container
+from swarmctl.warnings.compose import one_off_advice
 from swarmctl.warnings.spec_warnings import container_warnings
 
 SEVERAL_NETWORKS: Final = (1, 44)

@@ -10,29 +10,25 @@ from google.protobuf.json_format import MessageToDict
 
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import rollouts_pb2
-from swarm.contract import PAUSED_LABEL, PROCESS_KIND
+from swarm.contract import PROCESS_KIND
 from swarm.docker.convert import Json, fields, to_json, to_text
+from swarm.docker.defaults import with_defaults
 from swarm.docker.jobs import job_size
 from swarm.identity.ids import ID_LENGTH
-from swarm.settings.label_values import is_on
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.handlers.networks import resolve_targets
 from swarmctl.engineapi.request import Call, labels_of, read_spec
+from swarmctl.engineapi.specs.checks import add_stack_problems, rule_warnings, traefik_warnings
 from swarmctl.engineapi.specs.compat_images import constrain_for_older_managers
 from swarmctl.engineapi.specs.kept_labels import keep_protection
 from swarmctl.engineapi.specs.names import random_name, unused_name
-from swarmctl.engineapi.specs.policy_warnings import add_stack_problems, rule_warnings
-from swarmctl.engineapi.specs.service_specs import (
-    drop_default_update,
-    mode_warnings,
-    restore_unchanged,
-    with_defaults,
-)
-from swarmctl.engineapi.specs.sticky import is_deployment, protect_data, unstick_warnings
-from swarmctl.engineapi.specs.traefik_warnings import traefik_warnings
+from swarmctl.engineapi.specs.service_specs import drop_default_update, restore_unchanged
+from swarmctl.engineapi.specs.sticky import is_deployment, protect_data
 from swarmctl.engineapi.transport.responses import Response, answer, answer_list
 from swarmctl.engineapi.upstream.catalog import MAX_VALUES
 from swarmctl.warnings.access_warnings import access_warnings
+from swarmctl.warnings.dropped_labels import resume_warnings, unstick_warnings
+from swarmctl.warnings.spec_warnings import mode_warnings, swap_warnings
 
 _Status: TypeAlias = control_pb2.ListServiceStatusesResponse.ServiceStatus
 
@@ -97,7 +93,7 @@ async def create(call: Call) -> Response:
             stem, {service.spec.annotations.name for service in similar}
         )
     await resolve_targets(call, spec.task.networks)
-    warnings += mode_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
+    warnings += mode_warnings(spec) + swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec)
     warnings += await traefik_warnings(call, spec)
     _set_registry_auth(call, spec)
@@ -129,11 +125,11 @@ async def update(call: Call) -> Response:
         job.max_concurrent = job.max_concurrent or job.total_completions
     if "labels" not in fields(body) and call.query.get("rollback") != "previous":
         warnings += await keep_protection(call, spec, service.spec)
-    warnings += mode_warnings(spec) + _swap_warnings(spec) + await rule_warnings(call, spec)
+    warnings += mode_warnings(spec) + swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec, service.spec)
     warnings += await traefik_warnings(call, spec, service.spec)
     if is_deployment(call, spec):
-        warnings += _resume_warnings(service.spec, spec)
+        warnings += resume_warnings(service.spec, spec)
     if not _set_registry_auth(call, spec):
         _copy_registry_auth(call, service, spec)
     rollback = call.query.get("rollback", "")
@@ -194,23 +190,6 @@ async def inspect_task(call: Call) -> Response:
     listed = await call.daemon.tasks.list(id_prefixes=[task.id], as_docker=True)
     shown = next((other for other in listed if other.id == task.id), task)
     return answer(to_json(_with_completion(shown)))
-
-
-def _swap_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
-    resources = spec.task.resources
-    has_swap = resources.HasField("swap_bytes")
-    is_process = spec.task.generic.kind == PROCESS_KIND
-    if is_process and (has_swap or resources.HasField("memory_swappiness")):
-        return ["--memory-swap and --memory-swappiness have no effect without an image"]
-    if has_swap and not resources.limits.memory_bytes:
-        return ["--memory-swap has no effect without --limit-memory"]
-    return []
-
-
-def _resume_warnings(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> list[str]:
-    if not is_on(old.annotations.labels, PAUSED_LABEL) or PAUSED_LABEL in new.annotations.labels:
-        return []
-    return [f"the schedule of {new.annotations.name} resumes: its stack file lacks {PAUSED_LABEL}"]
 
 
 def _with_completion(task: objects_pb2.Task) -> objects_pb2.Task:

@@ -47,13 +47,6 @@ def is_deployment(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
     return call.from_docker_command and STACK_LABEL in spec.annotations.labels and not is_edit
 
 
-def unstick_warnings(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> list[str]:
-    if not is_on(old.annotations.labels, STICKY_LABEL) or STICKY_LABEL in new.annotations.labels:
-        return []
-    name = old.annotations.name
-    return [f"service {name} is no longer sticky: its tasks can move to nodes without their data"]
-
-
 async def _has_data_at_home(
     call: Call, spec: specs_pb2.ServiceSpec, current: specs_pb2.ServiceSpec | None
 ) -> bool:

@@ -32,7 +32,7 @@ from swarm.release import version
 from swarm.settings.policy import ALLOW, STACK_LABEL
 from swarmctl.engineapi.server import ApiServer
 from swarmctl.engineapi.upstream.daemon import Daemon
-from swarmctl.policy.findings import Specs
+from swarmctl.warnings.policy import Specs
 
 pytestmark = pytest.mark.long
 

@@ -16,8 +16,8 @@ from swarm.model import Endpoint, EndpointSpec, JobStatus, PortConfig, Service, 
 from swarm.settings import devices
 from swarm.settings.labels import LABELS, SETTINGS, Change, Place, invalid_values
 from swarm.settings.local_data import is_sticky
-from swarmctl.policy.findings import Specs
 from swarmctl.warnings.label_warnings import unknown_labels
+from swarmctl.warnings.policy import Specs
 
 ROOT = Path(__file__).parents[3]
 

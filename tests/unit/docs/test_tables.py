@@ -17,7 +17,7 @@ from swarmctl.cli.networking import flows
 from swarmctl.deploy.plan import Action
 from swarmctl.diagnose.check import Check, Status
 from swarmctl.diagnose.output import as_json
-from swarmctl.policy.findings import Fault
+from swarmctl.warnings.policy import Fault
 
 FAULTS = "reference/faults.md"
 

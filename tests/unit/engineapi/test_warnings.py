@@ -3,8 +3,9 @@
 import pytest
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.docker.defaults import with_defaults
 from swarmctl.engineapi.request import MAX_WARNINGS, read_spec, warn_of_other_keys
-from swarmctl.engineapi.specs.service_specs import mode_warnings, with_defaults
+from swarmctl.warnings.spec_warnings import mode_warnings
 
 
 def test_an_unknown_key_with_a_value_is_reported():

@@ -7,7 +7,7 @@ import pytest
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.settings.policy import ALLOW, MODE, STACK_LABEL
 from swarmctl.diagnose.health.policy_findings import as_checks
-from swarmctl.policy.findings import Specs
+from swarmctl.warnings.policy import Specs
 from swarmctl.warnings.spec_warnings import network_warnings, service_warnings
 
 

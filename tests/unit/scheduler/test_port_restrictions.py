@@ -17,8 +17,8 @@ from swarm.settings.addressing import PUBLISH
 from swarm.settings.allowlists import CLIENTS, clients_of
 from swarm.specs import container_of
 from swarm.util.port_ranges import MAX_PORTS
-from swarmctl.policy.findings import Specs
 from swarmctl.warnings.access_warnings import access_warnings
+from swarmctl.warnings.policy import Specs
 
 PORTS = tuple(model.PortConfig(target_port=port, published_port=port) for port in (80, 5432))
 DB = f"{CLIENTS}.5432"

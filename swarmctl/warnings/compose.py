@@ -5,8 +5,7 @@ Compose does not recognise their tasks, so it starts every service that it needs
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from swarm.api.docker.swarmkit.specs_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME, Mount
@@ -14,12 +13,11 @@ from swarm.contract import PROJECT_LABEL
 from swarm.docker.convert import Json, fields
 from swarm.reports.writers import SECOND_WRITER
 from swarm.settings.local_data import is_data
-from swarmctl.engineapi.request import Call
 
 _CONFIG_LABEL: Final = "com.docker.compose.config-hash"
 """A label that only Compose's containers have. Images that it has built name the project, too."""
 
-_SWARM_SERVICE_LABEL: Final = "com.docker.swarm.service.name"
+SWARM_SERVICE_LABEL: Final = "com.docker.swarm.service.name"
 
 
 def one_off_advice(body: Json) -> str:
@@ -34,20 +32,13 @@ def one_off_advice(body: Json) -> str:
     )
 
 
-async def second_writer_warnings(call: Call, body: Json, container_id: str) -> list[str]:
-    """Return a warning for each service that writes to the data of a new container of Compose."""
-    advice = one_off_advice(body)
-    if not advice:
-        return []
-    filters = json.dumps({"label": [_SWARM_SERVICE_LABEL]})
-    tasks = await call.engine.get("/containers/json", filters=filters)
-    if not tasks:
-        return []
-    own = set(_written(await call.engine.get(f"/containers/{container_id}/json") or {}))
+def shared_data_warnings(container: Json, tasks: Iterable[Json], advice: str) -> list[str]:
+    """Return a warning for each service whose task containers write to a container's data."""
+    own = set(_written(container))
     shared: dict[str, set[str]] = {}
     for task in tasks:
         if sources := own.intersection(_written(task)):
-            shared.setdefault(task["Labels"][_SWARM_SERVICE_LABEL], set()).update(sources)
+            shared.setdefault(task["Labels"][SWARM_SERVICE_LABEL], set()).update(sources)
     return [
         f"service {name} is running, and also writes to {', '.join(sorted(sources))}:"
         f" {SECOND_WRITER}. {advice}"

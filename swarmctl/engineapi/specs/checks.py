@@ -1,25 +1,52 @@
-"""Reports network policy problems to Engine API clients.
-
-The docker command prints the warnings of an update, but drops those of a create in ``stack
-deploy``. So the problems of a stack also appear in ``docker stack ps``, the only other command of a
-stack that prints text from the server.
-"""
+"""Fetches what :mod:`swarmctl.warnings` must know about the cluster or the engine."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import Final
 
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
+from swarm.docker.convert import Json
 from swarm.settings.policy import ALLOW, STACK_LABEL
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.upstream.catalog import in_batches
-from swarmctl.policy.findings import Fault, Specs, selected_by
+from swarmctl.warnings import compose, traefik
+from swarmctl.warnings.policy import Fault, Specs, selected_by
 from swarmctl.warnings.spec_warnings import MAX_WARNINGS
 
 PREFIX: Final = "policy warning: "
+
+
+async def traefik_warnings(
+    call: Call, spec: specs_pb2.ServiceSpec, old: specs_pb2.ServiceSpec | None = None
+) -> list[str]:
+    """Return a warning if a service needs Traefik's network label, and its ``old`` spec did not."""
+    if not traefik.lacks_network(spec) or (old is not None and traefik.lacks_network(old)):
+        return []
+    services = await call.daemon.services.list()
+    proxies = [service.spec for service in services if traefik.is_traefik(service.spec)]
+    configs = await call.daemon.configs.with_ids(traefik.config_ids(proxies))
+    if traefik.has_default_network(proxies, (config.spec.data for config in configs)):
+        return []
+    networks = await call.daemon.matching_networks(traefik.networks_of(spec))
+    names = {network.id: network.spec.annotations.name for network in networks}
+    return [str(traefik.advice(spec, proxies, names))]
+
+
+async def second_writer_warnings(call: Call, body: Json, container_id: str) -> list[str]:
+    """Return a warning for each service that writes to the data of a new container of Compose."""
+    advice = compose.one_off_advice(body)
+    if not advice:
+        return []
+    filters = json.dumps({"label": [compose.SWARM_SERVICE_LABEL]})
+    tasks = await call.engine.get("/containers/json", filters=filters)
+    if not tasks:
+        return []
+    container = await call.engine.get(f"/containers/{container_id}/json") or {}
+    return compose.shared_data_warnings(container, tasks, advice)
 
 
 async def rule_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:
@@ -39,6 +66,9 @@ async def add_stack_problems(
     call: Call, labels: Collection[str], tasks: Sequence[objects_pb2.Task]
 ) -> None:
     """For ``docker stack ps``, show each service's policy problems as its tasks' error text.
+
+    The docker command drops the warnings of a create in ``stack deploy``, and ``stack ps`` is the
+    only other command of a stack that prints text from the server.
 
     Raises:
         RefusedError: there are problems, but no task. The command fails in that case anyway.

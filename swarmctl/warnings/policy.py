@@ -22,13 +22,13 @@ from swarm.settings import allowlists, policy
 from swarm.settings.labels import Place, invalid_values, mode_errors
 from swarm.settings.network_options import is_bridged
 from swarm.settings.policy import ALLOW, STACK_LABEL, Client, Kind, Mode, Rule
-from swarmctl.policy.clients import AttachedService, Clients
 from swarmctl.warnings.label_warnings import (
     IgnoredLabel,
     ignored_network_labels,
     ignored_service_labels,
     unknown_labels,
 )
+from swarmctl.warnings.policy_clients import AttachedService, Clients
 
 MAX_LISTED: Final = 5
 """Maximum number of ports listed in one finding."""
