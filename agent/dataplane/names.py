@@ -144,3 +144,11 @@ def router_mac(network_id: str) -> str:
 
 def outbound_mac(endpoint_id: str) -> str:
     return _mac(f"leg {endpoint_id}")
+
+
+def outbound_host_mac(endpoint_id: str) -> str:
+    """Return the MAC of the host's end of an outbound interface.
+
+    Each has its own, because tools such as cloud-init identify the host's interfaces by their MACs.
+    """
+    return _mac(f"exit {endpoint_id}")

@@ -11,7 +11,7 @@ from support.namespaces import dataplanes, packets
 from support.namespaces.overlay import Overlay
 from support.namespaces.peers import set_peers
 
-from agent.dataplane import WantedState
+from agent.dataplane import WantedState, names
 from swarm.errors import ConflictError
 from swarmctl.lab.processes import wait_until
 
@@ -235,6 +235,28 @@ def test_the_ipv6_configuration_of_the_host_stays(site: OutboundHosts) -> None:
     assert site.attach(3).call(packets.fetch, OUTSIDE6)[0] == "2001:db8:1::1"
     site.detach_all()
     assert site.host.sh(STATE) == clean
+
+
+def test_new_links_have_their_own_macs_and_those_of_0_9_are_kept(site: OutboundHosts) -> None:
+    shared = names.router_mac("exit")
+    site.start()
+    containers = [site.attach(2)]
+    ((_, endpoint),) = site.world.endpoints.values()
+    site.host.sh(f"ip link set {names.outbound_name(endpoint.id)} address {shared}")
+    index = containers[0].sh("ip -o link show gw0")
+    site.host.restart()
+    site.host.plane.reconcile(WantedState(networks=(site.net,), endpoints=(endpoint,)))
+    containers += [site.attach(3), site.attach(4)]
+
+    assert site.host.plane.check().drift == 0
+    assert containers[0].sh("ip -o link show gw0") == index
+    macs = site.host.sh("ip -br link | awk '/^gw/ { print $3 }'").split()
+    assert len(set(macs)) == 3
+    assert shared in macs
+    for address in (OUTSIDE, OUTSIDE6):
+        site.outside.call(packets.serve, address)
+        for container in containers:
+            assert container.call(packets.fetch, address, 1000)[1] == 1000
 
 
 def test_outbound_access_survives_a_restart_and_is_repaired(
