@@ -20,7 +20,7 @@ from support.control_plane import (
     start_faults,
 )
 from support.harness import seeds
-from support.lab.releases import PROJECT, Release
+from support.lab.releases import PROJECT, V0_7, V0_8, Release
 
 from agent.networks.absent_peers import AbsentPeer
 from manager.dispatcher import keepers
@@ -166,8 +166,8 @@ _FAULTS_OF_0_8 = [
 @pytest.mark.parametrize(
     ("commit", "compat", "faults"),
     [
-        pytest.param("3d811896", "compat_0_7", _FAULTS_OF_0_7, id="0.7", marks=pytest.mark.release),
-        pytest.param("babed8ae", "compat_0_8", _FAULTS_OF_0_8, id="0.8"),
+        pytest.param(V0_7, "compat_0_7", _FAULTS_OF_0_7, id="0.7", marks=pytest.mark.release),
+        pytest.param(V0_8, "compat_0_8", _FAULTS_OF_0_8, id="0.8"),
     ],
 )
 def test_it_finds_the_faults_of_an_earlier_release(tmp_path, commit, compat, faults):

@@ -19,10 +19,10 @@ DIARY = re.compile(
     r"|has not been run|load average|on a second run|only one round|busy machine)\b",
     re.IGNORECASE,
 )
-_NUMBER = r"0\.[1-9](?![\d%]|\.\d| ?(s|ms|µs|cores|times|MiB)\b| %| to \d)"
+_NUMBER = r"0\.(?:10|[1-9])(?![\d%]|\.\d| ?(s|ms|µs|cores|times|MiB)\b| %| to \d)"
 """A number such as 0.4 that is not a quantity."""
 RELEASE = re.compile(
-    rf"(?<![\w./-])0\.[1-9]\.\d(?!\d|\.\d)"
+    rf"(?<![\w./-])0\.[1-9]\d?\.\d(?!\d|\.\d)"
     rf"|\b(overswarm|releases?|before|since|with|runs|from) {_NUMBER}"
     rf"|(?<![\w.]){_NUMBER} (or (newer|later|earlier)|nodes?|peers?|managers?)",
     re.IGNORECASE,
@@ -61,6 +61,8 @@ def test_earlier_releases_have_their_own_pages():
         (DIARY, "The job runs once.", False),
         (RELEASE, "Nodes with 0.4 keep no copies.", True),
         (RELEASE, "It needs 0.5.0.", True),
+        (RELEASE, "It needs 0.10.0.", True),
+        (RELEASE, "Nodes with 0.10 keep copies.", True),
         (RELEASE, "A 0.4 peer switches.", True),
         (RELEASE, "It differs from raftos 0.2.6.", False),
         (RELEASE, "It differs from raftos 0.2.6 since 0.5.0.", True),
