@@ -15,10 +15,10 @@ from swarm.reports.facts import (
     Question,
 )
 from swarmctl.diagnose.check import Check, passed, unknown
-from swarmctl.diagnose.health.backends import Stale, find_stale, judge_stale, unchecked_nodes
+from swarmctl.diagnose.health.backends import find_stale, judge_stale, unchecked_nodes
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.health.collect import QUICK_TIMEOUT
-from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.nodes import TIMEOUT, Answer, Nodes
 
 PAUSES: Final = (1.0, 2.0, 3.0, 4.0)
 """Seconds before each repeated check. The end of a task takes a moment to reach all nodes."""
@@ -29,6 +29,13 @@ MAX_COMPARED: Final = 100_000
 Above it, only this node does.
 """
 
+_TOO_OLD: Final = "update its agent"
+"""The end of the error with which a node refuses an unknown query.
+
+Compatibility with 0.7 and earlier: those nodes refuse this one. What they announce is in the tables
+of the others.
+"""
+
 
 def check_backends(
     client: Client, nodes: Nodes, facts: ClusterFacts, sleep: Callable[[float], None] = time.sleep
@@ -36,19 +43,25 @@ def check_backends(
     """Report the backends and DNS names that have no running task in several checks in a row."""
     if nodes.limit:
         return
-    tables = _ask(nodes, facts)
+    reader = _TableReader(nodes, facts)
+    tables = reader.read()
     stale = find_stale(facts, tables)
     for pause in PAUSES:
         if not stale:
             break
         sleep(pause)
-        stale = _still_stale(stale, client, nodes, facts)
+        later = reader.read()
+        current = find_stale(replace(facts, tasks=client.tasks()), later)
+        stale = {task for task in current if task in stale}
     docker_nodes = {nodes.name(node.id) for node in nodes.all if nodes.is_docker_engine(node.id)}
     if stale:
         yield from judge_stale(stale, docker_nodes)
     elif names := unchecked_nodes(facts, tables):
         text = "tasks are in use that cannot be checked, because their nodes are not ready"
         yield unknown("backends", f"{text}: {', '.join(names)}")
+    elif reader.errors:
+        for name, error in sorted(reader.errors.items()):
+            yield unknown("backends", f"the backends of {name} were not checked: {error}")
     elif any(len(table) >= MAX_ANNOUNCEMENTS for table in tables.values()):
         yield unknown("backends", f"only {MAX_ANNOUNCEMENTS} endpoints of each node were checked")
     elif any(tables.values()):
@@ -56,32 +69,44 @@ def check_backends(
         yield passed("backends", f"{count} with only running tasks as backends and DNS names")
 
 
-def _still_stale(
-    suspects: set[Stale], client: Client, nodes: Nodes, facts: ClusterFacts
-) -> set[Stale]:
-    tables = _ask(nodes, facts)
-    current = find_stale(replace(facts, tasks=client.tasks()), tables)
-    return {task for task in current if task in suspects}
+class _TableReader:
+    """Reads the nodes' tables, and gives a slow node a second attempt with more time.
 
-
-def _ask(nodes: Nodes, facts: ClusterFacts) -> dict[str, tuple[AnnouncementFacts, ...]]:
-    """Return the tables of the nodes that answer, by host name.
-
-    Compatibility with 0.7 and earlier: those nodes refuse the query. What they announce is in the
-    tables of the others.
+    Attributes:
+        errors: why a node that seemed healthy has not sent its table, by host name.
     """
-    others = [node.id for name, node in facts.nodes.items() if name in facts.answers]
-    others = [node_id for node_id in others if node_id != nodes.local]
-    endpoints = sum(len(task.networks) for task in facts.tasks if facts.is_running(task))
-    is_small = len(others) * endpoints <= MAX_COMPARED
-    calls = [
-        nodes.ask(
-            Question(announcements=AnnouncementsQuestion(remote=remote)),
-            *node_ids,
-            timeout=QUICK_TIMEOUT,
-        )
-        for node_ids, remote in (([nodes.local], True), (others, is_small))
-        if node_ids
-    ]
-    answers = (answer for call in calls for answer in call if not answer.error)
-    return {answer.node: answer.facts.announcements for answer in answers}
+
+    def __init__(self, nodes: Nodes, facts: ClusterFacts) -> None:
+        self.errors: dict[str, str] = {}
+        self._nodes = nodes
+        self._facts = facts
+        responsive = {node.id for name, node in facts.nodes.items() if name in facts.answers}
+        self._others = responsive - {nodes.local}
+        endpoints = sum(len(task.networks) for task in facts.tasks if facts.is_running(task))
+        self._is_small = len(self._others) * endpoints <= MAX_COMPARED
+
+    def read(self) -> dict[str, tuple[AnnouncementFacts, ...]]:
+        """Return the tables of the nodes that answer, by host name."""
+        answers = self._ask({self._nodes.local, *self._others}, QUICK_TIMEOUT)
+        slow = {answer.node_id for answer in answers if self._deserves_retry(answer)}
+        retries = self._ask(slow, TIMEOUT)
+        self.errors |= {answer.node: answer.error for answer in retries if answer.error}
+        successes = (answer for answer in answers + retries if not answer.error)
+        return {answer.node: answer.facts.announcements for answer in successes}
+
+    def _deserves_retry(self, answer: Answer) -> bool:
+        if not answer.error or answer.error.endswith(_TOO_OLD) or answer.node in self.errors:
+            return False
+        # Other checks report the nodes that are absent, silent or stalled.
+        facts = self._facts
+        is_responsive = answer.node in facts.answers and answer.node not in facts.stalls
+        return is_responsive and answer.node_id in facts.ready
+
+    def _ask(self, node_ids: set[str], timeout: float) -> list[Answer]:
+        calls = []
+        local, others = node_ids - self._others, node_ids & self._others
+        for group, remote in ((local, True), (others, self._is_small)):
+            if group:
+                question = Question(announcements=AnnouncementsQuestion(remote=remote))
+                calls.append(self._nodes.ask(question, *sorted(group), timeout=timeout))
+        return [answer for call in calls for answer in call]

@@ -17,11 +17,12 @@ from swarm.model import (
     TaskStatus,
 )
 from swarm.reports.facts import MAX_ANNOUNCEMENTS, AnnouncementFacts, Facts, NodeFacts
+from swarm.reports.stalls import Stall
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.health import backend_tables
 from swarmctl.diagnose.health.backend_tables import PAUSES, check_backends
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
-from swarmctl.diagnose.nodes import Answer
+from swarmctl.diagnose.nodes import TIMEOUT, Answer
 
 ADDRESSES = {"m1": "192.0.2.1", "w1": "192.0.2.2"}
 REMOTE = AnnouncementFacts(
@@ -53,7 +54,8 @@ class Cluster:
     limit = ""
     local = "m1"
 
-    def __init__(self, state, *looks, w1=NodeState.READY, docker=()):
+    def __init__(self, state, *looks, w1=NodeState.READY, docker=(), delays=(0,)):
+        self.delays, self.timeouts = delays, []  # of w1
         self.looks, self.pauses, self.questions = looks, 0, {}
         self.is_docker_engine = docker.__contains__
         states = {"m1": NodeState.READY, "w1": w1}
@@ -73,7 +75,13 @@ class Cluster:
         for name in node_ids:
             self.questions[name] = question.announcements
             facts = Facts(announcements=tuple(tables.get(name, ())))
-            error = "" if name in tables else "this node does not support this query"
+            error = (
+                "" if name in tables else "this node does not support this query: update its agent"
+            )
+            if name == "w1":
+                self.timeouts.append(timeout)
+                if self.delays[min(self.pauses, len(self.delays) - 1)] > timeout:
+                    facts, error = Facts(), "silent"
             yield Answer(node_id=name, node=name, facts=facts, error=error)
 
     def pause(self, _):
@@ -158,6 +166,30 @@ def test_only_an_entry_that_is_wrong_in_every_look_counts():
     other = {"m1": [replace(REMOTE, name="web.2.t2")], "w1": []}
     cluster = Cluster(TaskState.FAILED, *len(PAUSES) * [BOTH], other)
     assert [check.status for check in cluster.check()] == [Status.OK]
+
+
+@pytest.mark.parametrize(
+    ("delays", "status", "text"),
+    [
+        ((8,), Status.FAILED, "its container has no process"),
+        ((0, 8), Status.FAILED, "its container has no process"),
+        ((99,), Status.UNKNOWN, "the backends of w1 were not checked: silent"),
+        ((0, 99), Status.UNKNOWN, "the backends of w1 were not checked: silent"),
+    ],
+)
+def test_a_fault_that_only_a_slow_node_knows_does_not_pass(delays, status, text):
+    tables = {"m1": [REMOTE], "w1": [replace(LOCAL, has_ended=True)]}
+    (check,) = Cluster(TaskState.RUNNING, tables, delays=delays).check()
+    assert check.status is status
+    assert check.text.endswith(text)
+
+
+@pytest.mark.parametrize(("stalls", "long_waits"), [({}, 1), ({"w1": (Stall(),)}, 0)])
+def test_a_silent_node_costs_at_most_one_long_wait(stalls, long_waits):
+    cluster = Cluster(TaskState.FAILED, BOTH, delays=(99,))
+    cluster.facts = replace(cluster.facts, stalls=stalls)
+    assert [check.status for check in cluster.check()] == [Status.FAILED]
+    assert cluster.timeouts.count(TIMEOUT) == long_waits
 
 
 def test_a_finding_stays_short():
