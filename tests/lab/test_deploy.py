@@ -180,6 +180,16 @@ def test_a_project_moves_from_compose_and_is_updated(hosts, tmp_path):
     expect_page("key", "hush-1")
 
 
+def test_the_plan_knows_the_health_check_of_a_pushed_image(hosts, tmp_path):
+    container = hosts.docker("m1", "create", "busybox", "true")
+    hosts.docker("m1", "commit", "--change=HEALTHCHECK CMD true", container, "checked")
+    hosts.docker("m1", "rm", container)
+    reference = run(hosts, tmp_path, "swarm image push -q checked")
+    (tmp_path / "compose.yaml").write_text(f"services: {{app: {{image: '{reference}'}}}}")
+    plan = run(hosts, tmp_path, "swarm deploy -p checked --dry-run")
+    assert "gets traffic once its health check passes" in plan
+
+
 @pytest.mark.release
 def test_a_project_keeps_what_it_assumes_of_one_host(hosts, tmp_path):
     (tmp_path / "compose.yaml").write_text(ASSUMING)

@@ -13,7 +13,7 @@ from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.images import Images
 from swarmctl.cli.deploy.rollout import Rollout
-from swarmctl.cli.deploy.state import has_health_check, read_state, with_inventories
+from swarmctl.cli.deploy.state import read_state, with_inventories
 from swarmctl.cli.deploy.submit import (
     Submitter,
     create_prerequisites,
@@ -69,10 +69,7 @@ class Deployment:
         self._translate(volumes)
         for service in self._stack.services.values():
             images.apply(service)
-        keys = self._project.services
-        with_checks = {
-            key for key in keys if has_health_check(self._api, self._project.image_of(key))
-        }
+        with_checks = set(filter(images.has_health_check, self._project.services))
         complete(self._project, self._stack, self._cluster, with_checks)
 
     def show_plan(self) -> list[Step]:

@@ -105,6 +105,16 @@ class Images:
                 targets[service.key] = self._volumes_of(service, compose)
         return targets
 
+    def has_health_check(self, key: str) -> bool:
+        """Return whether this node has a service's image, and that image has a health check."""
+        try:
+            image = self._inspect_local(key) or {}
+        except SwarmError:
+            return False
+        check = (image.get("Config") or {}).get("Healthcheck") or {}
+        test: list[str] = check.get("Test") or ["NONE"]
+        return test[0] != "NONE"
+
     def apply(self, service: StackService) -> None:
         """Put the pinned image into a service's spec."""
         pinned = self._pinned.get(service.key)

@@ -10,8 +10,7 @@ from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.docker.swarmkit.objects_pb2 import Config, Secret, Service
 from swarm.client import Client
 from swarm.docker.convert import Json
-from swarm.errors import NotFoundError, SwarmError
-from swarm.images.inspection import inspect_image
+from swarm.errors import NotFoundError
 from swarm.reports.facts import InventoryQuestion, Question
 from swarm.reports.rollout import RolloutReport
 from swarm.settings.policy import STACK_LABEL
@@ -89,16 +88,6 @@ def with_inventories(cluster: ClusterState, client: Client, project: Project) ->
         inventories=inventories,
         unasked=frozenset(cluster.nodes.keys() - inventories.keys()),
     )
-
-
-def has_health_check(api: Api, image: str) -> bool:
-    """Return whether this node has an image, and that image has a health check."""
-    try:
-        config = inspect_image(api.get, image).get("Config") or {}
-    except SwarmError:
-        return False
-    test: list[str] = (config.get("Healthcheck") or {}).get("Test") or ["NONE"]
-    return test[0] != "NONE"
 
 
 def _counts(client: Client, services: list[Service]) -> dict[str, TaskCounts]:
