@@ -25,10 +25,7 @@ def comparable(output):
 def connect_two_hosts(hosts, page=README):
     """Type the README's commands on the hosts of a ``DockerLab``, and compare their output."""
     lab = hosts.lab
-    placeholders = {
-        "192.0.2.10": lab.state.require("m1").address,
-        "192.0.2.11": lab.state.require("w1").address,
-    }
+    placeholders = {"192.0.2.10": lab.state.require("m1").address}
 
     def filled_in(text):
         for placeholder, value in placeholders.items():
