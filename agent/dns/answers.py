@@ -21,7 +21,7 @@ import dns.reversename
 
 from agent.dns import messages
 from agent.dns.messages import Query
-from agent.dns.names import IDLE, NO_LINKS, Links, NameTable, is_label
+from agent.dns.names import ENGINE_NETWORKS, IDLE, NO_LINKS, Links, NameTable, fold, is_label
 from swarm.util.ip import IPAddress
 
 _VERSIONS: Final[dict[int, int]] = {dns.rdatatype.A: 4, dns.rdatatype.AAAA: 6, dns.rdatatype.MX: 0}
@@ -79,6 +79,8 @@ def answer(
     match = names.find(networks, query.name, links)
     if match and kind in _VERSIONS:
         local = _with_addresses(query, match.of_version(_VERSIONS[kind]), names.ttl, rng, limit)
+        if links and (ENGINE_NETWORKS, fold(query.name)) in links:
+            return local._replace(precedence=Precedence.AFTER_ENGINE)
         if match.rank != IDLE:
             return local
         is_public = names.may_be_public(networks, query.name, links)
@@ -127,5 +129,7 @@ def overrides(query: Query, reply: bytes) -> bool:
     if dns.rcode.from_flags(flags, 0) != dns.rcode.NOERROR:
         return False
     kind, _ = query.type_and_class
-    has_records = reply[6:8] != b"\0\0" or bool(flags & dns.flags.TC)
+    # A negative answer may have records too, such as the CNAME of a wildcard (RFC 2308, 2.2).
+    answers = messages.record_spans_untrusted(reply)[: int.from_bytes(reply[6:8], "big")]
+    has_records = any(record.kind == kind for record in answers) or bool(flags & dns.flags.TC)
     return has_records or kind == dns.rdatatype.AAAA

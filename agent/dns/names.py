@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
@@ -33,6 +34,9 @@ ORDINARY, SLOT, IDLE = 0, 1, 2
 
 Links = Mapping[tuple[str, str], str]
 """One container's private aliases: the name that each (network ID, alias) stands for."""
+
+ENGINE_NETWORKS: Final = ""
+"""The network ID in :data:`Links` for all networks on which only the engine knows the targets."""
 
 NO_LINKS: Final[Links] = MappingProxyType({})
 
@@ -244,8 +248,20 @@ class NameTable:
 
     def __init__(self, *, ttl: int = DEFAULT_TTL) -> None:
         self._networks: dict[str, _Network] = {}
+        self._served = self._networks
         self.ttl: Final = ttl
         self.version = 0
+
+    @contextmanager
+    def rebuilding(self) -> Iterator[None]:
+        """Keep answering from the present networks while the block removes and refills them.
+
+        If the block fails, they keep answering until another one has succeeded.
+        """
+        self._served = dict(self._served)
+        yield
+        self._served = self._networks
+        self.version += 1
 
     def set_network(self, network_id: str, name: str, *, ingress: bool = False) -> None:
         """Set a network's name, for ``NAME.NETWORK``.
@@ -380,7 +396,7 @@ class NameTable:
 
     def _visible(self, networks: Sequence[str]) -> Iterator[_Network]:
         for network_id in networks:
-            network = self._networks.get(network_id)
+            network = self._served.get(network_id)
             if network is not None and not network.ingress:
                 yield network
 

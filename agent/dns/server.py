@@ -90,7 +90,7 @@ class Server:
         awaits_links: bool = False,
     ) -> None:
         self._held: list[Callable[[], object]] | None = [] if awaits_links else None
-        self._find_bypass = find_bypass
+        self.find_bypass = find_bypass
         self._bypass_lookup: asyncio.Task[None] | None = None
         self._bypass: Bypass | None = None
         self._direct: tuple[Upstream, ...] = ()
@@ -156,8 +156,8 @@ class Server:
             self._bypass_lookup = self._group.create_task(self._load_bypass(self._engine.netns))
 
     async def _load_bypass(self, netns: str) -> None:
-        if self._find_bypass is not None:
-            self._bypass = await self._find_bypass()
+        if self.find_bypass is not None:
+            self._bypass = await self.find_bypass()
         if self._bypass is not None:
             self._direct = tuple(
                 Upstream(address) if from_host else Upstream(address, netns=netns, ordinary=True)

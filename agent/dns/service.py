@@ -212,6 +212,19 @@ class DnsService:
                     await loop.run_in_executor(_redirecting, redirect.remove, netns_path)
                 log.info("dns.stopped", container=key)
 
+    async def rename(self, old: str, new: str) -> None:
+        """Move a container's server to another key. Call :meth:`serve` for that key afterwards."""
+        async with self._lock(old), self._lock(new):
+            if old in self._inherited and new not in self._inherited:
+                self._inherited[new] = self._inherited.pop(old)
+            if old in self._served and new in self._served:  # Only one can have the redirect.
+                await self._close(old)
+                await self._close(new)
+            elif served := self._served.pop(old, None):
+                self._served[new] = served
+                served.held = served.held._replace(key=new)
+                served.server.find_bypass = partial(self._bypass_of, new)
+
     def forget_bypass(self, key: str | None = None) -> None:
         """Discard what :attr:`find_bypass` returned for one container, or for all of them."""
         if key is None:
