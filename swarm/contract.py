@@ -243,6 +243,15 @@ DERIVED_MAC_OPTION: Final = "overswarm.derived-mac"
 Docker's overlay driver does the same, so containers on Docker nodes have cached that MAC address.
 """
 
+KEPT_MAC_OPTION: Final = "overswarm.kept-mac"
+"""Driver option with the MAC address of an endpoint that was moved to a new copy of its network.
+
+Before Docker 29, connecting a container ignores the MAC address in the request.
+"""
+
+BLANK_OPTION: Final = "overswarm.blank"
+"""Driver option of an endpoint that exists only so that Docker lets us disconnect it."""
+
 PREDEFINED_LABEL: Final = "com.docker.swarm.predefined"
 """Label of networks that every engine has by default."""
 

@@ -145,8 +145,8 @@ def endpoint(attachment: Attachment, networks: Mapping[str, str]) -> local_pb2.L
         endpoint_id=attachment.endpoint_id,
         network_id=attachment.network_id,
         network_name=networks.get(attachment.network_id, ""),
-        container_id=attachment.container_id,
-        container_name=attachment.container_name,
+        container_id=attachment.shown_id,
+        container_name=attachment.shown_name,
         attachment_id=attachment.attachment_id,
         interface=attachment.interface,
         mac=attachment.mac,
@@ -194,6 +194,12 @@ def network(local: LocalNetwork, mtu: int, traffic: VxlanCounters) -> local_pb2.
     )
     message.network.MergeFromString(codec.dumps(local.network))
     return message
+
+
+def virtual_ips(local: LocalNetwork) -> dict[str, str]:
+    """Return the virtual IPv4 address of each service with an endpoint on a network, by name."""
+    records = (endpoint.record for endpoint in local.endpoints.rows.values())
+    return {each.service_name: each.virtual_ip for each in records if "." in each.virtual_ip}
 
 
 def remote_endpoints(local: LocalNetwork) -> list[local_pb2.RemoteEndpoint]:

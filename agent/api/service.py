@@ -314,6 +314,13 @@ class LocalService:
         await self._containers.detach_namespace(request.endpoint, request.network)
         return local_pb2.DetachNamespaceResponse()
 
+    async def CheckAttachment(
+        self, request: local_pb2.CheckAttachmentRequest, _: Context
+    ) -> local_pb2.CheckAttachmentResponse:
+        networks = await self._member.plugins.networks()
+        await networks.reservations.check(request.network, tuple(request.addresses))
+        return local_pb2.CheckAttachmentResponse()
+
     async def ListLocalNetworks(
         self, _: local_pb2.ListLocalNetworksRequest, __: Context
     ) -> local_pb2.ListLocalNetworksResponse:
@@ -322,6 +329,7 @@ class LocalService:
         running = self._member.running
         if running is None or running.networks is None or running.dataplane is None:
             return response
+        response.attachable.extend(map(codec.encode, self._member.plugins.attachable))
         for network in running.networks.local.in_use():
             mtu = await running.dataplane.default_mtu(network.overlay)
             traffic = await running.networks.local.counters(network.id)
@@ -348,6 +356,7 @@ class LocalService:
                 response.local.append(self._endpoint(attachment))
             response.remote.extend(convert.remote_endpoints(network))
             if request.network:
+                response.virtual_ips.update(convert.virtual_ips(network))
                 response.routes.extend(convert.held_routes(network))
                 counters = await networks.local.counters(network.id)
                 response.multicast_dropped = counters.multicast_dropped + counters.macs_dropped

@@ -151,8 +151,8 @@ class Answers:
         return EndpointFacts(
             reference=reference,
             endpoint_id=attachment.endpoint_id,
-            container_id=attachment.container_id,
-            container=attachment.container_name,
+            container_id=attachment.shown_id,
+            container=attachment.shown_name,
             state=state,
             network_id=network.id,
             network=network.name,
@@ -337,7 +337,7 @@ class Answers:
             return replace(facts, volumes_error=str(error))
 
     async def _status(self) -> StatusFacts:
-        attached = self._member.networks().attachments()
+        attached = (own for own in self._member.networks().attachments() if own.is_identified)
         names = {attachment.container_id: attachment.container_name for attachment in attached}
         names |= {container.spec.id: container.spec.name for container in self._runtime.list()}
         return StatusFacts(

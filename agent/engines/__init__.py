@@ -15,7 +15,11 @@ Start reading at ``plugins``.
   ``userns`` its user ID mappings.
 - ``health``: reads a container's health check from its description.
 - ``docker_plugin``: runs the Docker integration and handles engine restarts.
-- ``networks``: creates and removes Docker's copies of the swarm's networks.
+- ``networks``: creates and removes Docker's copies of the swarm's networks. ``stale_endpoints``
+  moves stopped containers to a new copy.
+- ``standalone``: follows the standalone containers on overlay networks. ``descriptions`` parses
+  what Docker says about them, and ``inspections`` asks it in the background.
+- ``refused``: undoes a refused ``docker network connect``, using ``blank_endpoints``.
 - ``subnets``: keeps the engines' own networks and the swarm's out of each other's subnets.
   ``local_networks`` compares the two.
 - ``lan_containers``: follows the containers on macvlan and ipvlan networks, for their names.

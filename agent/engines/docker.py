@@ -9,7 +9,7 @@ import json
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -18,17 +18,16 @@ from typing import Any, Final, NamedTuple, TypeVar
 import structlog
 
 from agent.engines.adapter import Adapter, Podman
+from agent.engines.descriptions import Container
 from agent.engines.detect import EngineVersion, Event
 from agent.engines.facts import data_paths, engine_facts
 from agent.engines.plugin import NAME, has_other_plugins
 from agent.engines.userns import IdMap, id_maps
-from agent.networks.attachment import MAX_ALIASES, MAX_LINKS, MAX_NAME
 from agent.networks.network import is_overlay, overlay_network
-from swarm.contract import SHORT_ID, TASK_LABEL
+from swarm.contract import TASK_LABEL
 from swarm.docker import process, reloads
 from swarm.docker.address_pools import Pool
 from swarm.docker.client import Engine, EngineError
-from swarm.docker.network_copies import original_name
 from swarm.errors import HostError, SwarmError, UnavailableError
 from swarm.model import Driver, IPAMOptions, Network, NodeDescription
 from swarm.reports.problems import Problem
@@ -63,9 +62,6 @@ Docker passes neither that ID nor the network's name to the driver.
 
 DATA_ROOT: Final = "/var/lib/docker"
 
-_ENDPOINT_SETTINGS: Final = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")
-"""Endpoint settings that a user can specify when connecting a container to a network."""
-
 _CONTAINER_ACTIONS: Final = ("create", "destroy", "die", "health_status", "kill", "rename")
 _ENDPOINT_ACTIONS: Final = ("connect", "disconnect")
 _EVENTS: Final = {
@@ -76,26 +72,6 @@ _EVENTS: Final = {
 T = TypeVar("T")
 
 log = structlog.get_logger(component="engines")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Container:
-    """A Docker container that is connected to swarm networks.
-
-    Attributes:
-        id: 64 hex digits.
-        name: the container's name, without Docker's leading slash.
-        aliases: additional DNS names, by endpoint ID.
-        priorities: the ``gw-priority`` setting, by endpoint ID.
-        links: the (alias, name) pairs of ``--link``, by endpoint ID.
-    """
-
-    id: str
-    name: str
-    aliases: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    priorities: Mapping[str, int] = field(default_factory=dict)
-    links: Mapping[str, tuple[tuple[str, str], ...]] = field(default_factory=dict)
-    labels: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -326,12 +302,8 @@ class Docker(Adapter):
 
         return await self._get(f"/networks/{network_id}", read)
 
-    async def container(self, container_id: str) -> Container:
-        """Inspect a container. This waits if the container is still starting."""
-        return await self.inspect(container_id, read_container)
-
     async def inspect(self, container_id: str, read: Callable[[Any], T]) -> T:
-        """Like :meth:`container`, but parse the response with ``read``."""
+        """Inspect a container and parse the response with ``read``. This waits while it starts."""
         return await self._get(f"/containers/{container_id}/json", read, timeout=INSPECT_SECONDS)
 
     async def network_names(self, container_id: str) -> list[str]:
@@ -342,27 +314,29 @@ class Docker(Adapter):
 
         return await self._get("/containers/json", read, filters={"id": [container_id]})
 
-    async def stopped_containers(self, network: str = "") -> list[Any]:
-        """Inspect all stopped standalone containers, optionally only those on ``network``."""
+    async def find_container(self, container_id: str) -> Any:
+        """Inspect a container. Return None if it has been removed, or is damaged."""
+        try:
+            return await self.inspect(container_id, dict)
+        except EngineError:
+            return None
 
-        def read_ids(listing: Any) -> list[str]:
-            ids = []
-            for container in listing:
-                if TASK_LABEL in (container["Labels"] or ()):
-                    continue
-                names = map(original_name, container["NetworkSettings"]["Networks"])
-                if not network or network in names:
-                    ids.append(str(container["Id"]))
-            return ids
+    async def saved_container(self, container_id: str) -> Any:
+        """Return the description of a container in dockerd's files, or None if there is none."""
+        directory = self.root / (await self.data_root()).lstrip("/") / "containers" / container_id
+        try:
+            return json.loads(await on_disk((directory / "config.v2.json").read_bytes))
+        except (OSError, ValueError) as error:
+            log.warning("container.file.unreadable", container=container_id, reason=str(error))
+            return None
 
-        ids = await self._get(
-            "/containers/json", read_ids, filters={"status": ["exited", "created"]}
-        )
-        containers = []
-        for container_id in ids:
-            with contextlib.suppress(EngineError):  # it has been removed
-                containers.append(await self._get(f"/containers/{container_id}/json", dict))
-        return containers
+    async def standalone_containers(self, states: Iterable[str]) -> list[Any]:
+        """List the containers that are in one of the states, and belong to no task."""
+
+        def read(listing: Any) -> list[Any]:
+            return [entry for entry in listing if TASK_LABEL not in (entry["Labels"] or ())]
+
+        return await self._get("/containers/json", read, filters={"status": list(states)})
 
     async def startup(self) -> tuple[float, float]:
         """Return a period in which dockerd was starting, and served no requests yet.
@@ -425,35 +399,17 @@ class Docker(Adapter):
             log.warning("engine.warning", network=name, text=created["Warning"])
         return str(created["Id"])
 
-    async def reconnect_stopped(self, name: str) -> None:
-        """Connect stopped containers to a new copy of a network, if their own copy is gone.
+    async def connect(self, network: str, container_id: str, settings: Mapping[str, Any]) -> None:
+        request = {"Container": container_id, "EndpointConfig": settings}
+        await self.api.call("POST", f"/networks/{network}/connect", request)
 
-        They still refer to that one, for example after a prune, and would fail to start.
-        """
-        containers = await self.stopped_containers(original_name(name))
-        if not containers:
-            return
-        existing = {network.name: network.id for network in await self.networks()}
-        for container in containers:
-            for old_name, settings in container["NetworkSettings"]["Networks"].items():
-                if original_name(old_name) != original_name(name):
-                    continue
-                if old_name in existing and settings["NetworkID"] in {"", existing[old_name]}:
-                    continue
-                request = {"Container": container["Id"]}
-                leave = {**request, "Force": True}
-                await self.api.call("POST", f"/networks/{old_name}/disconnect", leave)
-                kept = {key: settings.get(key) for key in _ENDPOINT_SETTINGS}
-                join = {**request, "EndpointConfig": kept}
-                await self.api.call("POST", f"/networks/{name}/connect", join)
+    async def disconnect(self, network: str, container_id: str) -> None:
+        request = {"Container": container_id, "Force": True}
+        await self.api.call("POST", f"/networks/{network}/disconnect", request)
 
     async def disconnect_all(self, network_id: str) -> None:
         for container_id in (await self.endpoints(network_id)).values():
-            await self.api.call(
-                "POST",
-                f"/networks/{network_id}/disconnect",
-                {"Container": container_id, "Force": True},
-            )
+            await self.disconnect(network_id, container_id)
 
     async def remove_network(self, network_id: str) -> None:
         await self.api.call("DELETE", f"/networks/{network_id}")
@@ -535,48 +491,3 @@ def _read_network(network: Any) -> EngineNetwork:
 
 def _read_listed(container: Any, name: str) -> Container:
     return Container(id=str(container["Id"]), name=name, labels=dict(container["Labels"] or {}))
-
-
-def read_container(container: Any) -> Container:
-    """Parse the engine's description of a container."""
-    name = str(container["Name"]).removeprefix("/")
-    container_id = str(container["Id"])
-    aliases = {}
-    priorities = {}
-    links = {}
-    for endpoint in container["NetworkSettings"]["Networks"].values():
-        priorities[str(endpoint["EndpointID"])] = int(endpoint.get("GwPriority") or 0)
-        links[str(endpoint["EndpointID"])] = _read_links(name, endpoint.get("Links") or ())
-        # Older engines list the short id as an alias, newer ones keep all names in DNSNames.
-        names = dict.fromkeys([*(endpoint.get("Aliases") or ()), *(endpoint.get("DNSNames") or ())])
-        # Docker limits neither their number nor their length.
-        valid = [str(alias) for alias in names if len(alias) <= MAX_NAME]
-        known = {name, container_id[:SHORT_ID]}
-        aliases[str(endpoint["EndpointID"])] = tuple(
-            alias for alias in valid[:MAX_ALIASES] if alias not in known
-        )
-    labels = dict(container["Config"]["Labels"] or {})
-    return Container(
-        id=container_id,
-        name=name[:MAX_NAME],
-        aliases=aliases,
-        priorities=priorities,
-        links=links,
-        labels=labels,
-    )
-
-
-def _read_links(container: str, texts: Iterable[str]) -> tuple[tuple[str, str], ...]:
-    """Parse links of the forms ``NAME[:ALIAS]`` and ``/NAME:/CONTAINER/ALIAS``.
-
-    Source: moby ``opts/opts.go``, ``ParseLink``.
-    """
-    links = {}
-    for text in texts:
-        name, _, alias = text.partition(":")
-        alias = alias.rpartition("/")[2] if name.startswith("/") else alias
-        if alias and max(len(name), len(alias)) <= MAX_NAME:
-            links[alias] = name.removeprefix("/")
-    if len(links) > MAX_LINKS:
-        log.warning("links.too_many", container=container, limit=MAX_LINKS)
-    return tuple(links.items())[:MAX_LINKS]

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import socket
 from functools import partial
-from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
@@ -15,23 +14,22 @@ import structlog
 from agent.dns.service import DnsService
 from agent.engines import plugin, resolver
 from agent.engines.docker import Docker
-from agent.engines.driver import Driver, check_docker_labels
+from agent.engines.driver import Driver
 from agent.engines.host import CONNECTED, HostEngine
 from agent.engines.lan_containers import LanContainers
 from agent.engines.networks import EngineNetworks
+from agent.engines.refused import RefusedConnections
 from agent.engines.restarts import after_outages, restart_failed
+from agent.engines.standalone import StandaloneContainers
 from agent.engines.subnets import SharedSubnets
 from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.session.service import Session
-from swarm.docker.client import EngineError
-from swarm.errors import InvalidArgumentError, SwarmError
-from swarm.settings.policy import OUTBOUND
+from swarm.errors import SwarmError
 
 RETRY: Final = 1.0
 SOCKET_CHECK: Final = 10.0
 """Interval between checks that the driver's socket still exists, in seconds."""
 
-CONNECT_PAUSE: Final = 0.05
 
 log = structlog.get_logger(component="engines")
 
@@ -63,10 +61,12 @@ class DockerPlugin:
         self._docker = docker
         self.networks = EngineNetworks(self._docker, state_dir / "tasks" / "networks", subnets)
         self._group = asyncio.TaskGroup()
+        self._containers = StandaloneContainers(engine, docker, gate, self._group)
         self._driver = Driver(
             gate,
-            joining=docker.joining,
-            settled=self._settled,
+            joining=self._containers.joining,
+            settled=self._containers.settled,
+            removing=self.networks.replace,
             data_root=docker.data_root,
             name_servers=docker.name_servers,
             group=self._group,
@@ -74,6 +74,8 @@ class DockerPlugin:
             # Docker 28 and later check the MAC address. Assume so while the version is unknown.
             checks_mac=lambda: not docker.version.api or docker.version.api >= (1, 48),
         )
+        self.networks.reconnected = self._driver.turned_away.set
+        self._refused = RefusedConnections(engine, docker, self._driver.turned_away.set)
         self._server: asyncio.Task[None] | None = None
         self._inode = 0  # The inode of the driver's socket.
         self._binding = asyncio.Lock()
@@ -81,6 +83,7 @@ class DockerPlugin:
     async def run(self) -> None:
         """Serve the driver until cancelled, also across restarts of the engine."""
         async with self._group:
+            self._group.create_task(self._refused.run())
             if self._inherited is not None:
                 self._serve(self._inherited, plugin.socket_path(Path("/")))
             while True:
@@ -111,7 +114,9 @@ class DockerPlugin:
             group.create_task(self._offer_dns_bypass(networks.dns))
             group.create_task(
                 after_outages(
-                    session, self._driver.turned_away, lambda _: restart_failed(self._docker)
+                    session,
+                    self._driver.turned_away,
+                    lambda _: restart_failed(self._docker, self.networks.copies),
                 )
             )
             reason = ""
@@ -147,7 +152,8 @@ class DockerPlugin:
         with contextlib.suppress(FileNotFoundError):
             self._inode = path.stat().st_ino
         log.info("engine.found", socket=str(self._docker.path), plugin=str(path))
-        return self._group.create_task(self._engine.parts.serve_driver(sock, self._driver.calls))
+        calls = self._refused.observe(self._driver.calls)
+        return self._group.create_task(self._engine.parts.serve_driver(sock, calls))
 
     async def _follow_engine(self, networks: Networks) -> None:
         """Process engine events, and reconcile all endpoints whenever events may have been lost."""
@@ -159,10 +165,14 @@ class DockerPlugin:
                     await self._locate_engine()
                     await self._reconcile(networks)
                     self._driver.turned_away.set()  # Starts may have failed before this agent ran.
+                    self._refused.due.set()
+                    self.networks.copies = {}
                 if event.kind != "container" and not event.member:
                     self.networks.changed.set()
                 elif event.action == "rename":
-                    await self._try_refresh(event.id)
+                    self._containers.inspections.request(event.id)
+                elif event.member and _is_standalone(networks, event.member):
+                    self._containers.inspections.request(event.member)  # Its links may differ.
                 event = await events.get()
 
     async def _offer_dns_bypass(self, dns: DnsService) -> None:
@@ -210,51 +220,8 @@ class DockerPlugin:
         remaining = before.keys() & containers.keys()
         standalone = {containers[key] for key in remaining if not before[key].service}
         for container_id in standalone - {""}:
-            await self._try_refresh(container_id)
+            self._containers.inspections.request(container_id)
 
-    async def _try_refresh(self, container_id: str) -> None:
-        """Refresh a container, but only log a refusal: a damaged one must not hold up others."""
-        try:
-            await self._refresh_container(container_id)
-        except EngineError as error:
-            log.warning("container.unreadable", container=container_id, reason=str(error))
 
-    async def _settled(self, docker_network: str, endpoint_id: str) -> None:
-        container_id = ""
-        while not container_id:  # until dockerd has finished connecting it
-            containers = await self._docker.endpoints(docker_network)
-            if endpoint_id not in containers:
-                return
-            container_id = containers[endpoint_id]
-            await asyncio.sleep(0 if container_id else CONNECT_PAUSE)
-        await self._refresh_container(container_id)
-
-    async def _refresh_container(self, container_id: str) -> None:
-        """Update the names, links and labels of a container's endpoints."""
-        try:
-            container = await self._docker.container(container_id)
-        except EngineError as error:
-            if error.code == HTTPStatus.NOT_FOUND:
-                return  # it has been removed
-            raise
-        networks = await self._gate.require()
-        own = {
-            attachment.endpoint_id
-            for attachment in networks.attachments()
-            if not attachment.service
-        }
-        for endpoint_id, aliases in container.aliases.items():
-            if endpoint_id in own:
-                try:
-                    check_docker_labels(container.labels)
-                except InvalidArgumentError as error:  # too late to refuse the container
-                    log.warning("policy.invalid", container=container.name, reason=str(error))
-                labels = {key: value for key, value in container.labels.items() if key != OUTBOUND}
-                await networks.change(
-                    endpoint_id,
-                    container_name=container.name,
-                    aliases=aliases,
-                    labels=labels,
-                    links=container.links.get(endpoint_id, ()),
-                    priority=container.priorities.get(endpoint_id, 0),
-                )
+def _is_standalone(networks: Networks, container_id: str) -> bool:
+    return any(own.service is None for own in networks.attachments(container_id))

@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import hashlib
 import ipaddress
+import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
@@ -25,11 +26,10 @@ from typing import Any, Final
 import structlog
 
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
+from agent.engines.descriptions import Container
 from agent.engines.detect import TASK_OPTION
-from agent.engines.docker import Container
 from agent.engines.hosts_file import remove_address, unmap_address
 from agent.engines.links import (
-    NAME_OPTION,
     SYSCTLS_OPTION,
     name_prefix,
     rename_link,
@@ -40,8 +40,9 @@ from agent.networks import AttachRequest, NetnsOwner, Networks, NetworksGate
 from agent.networks.attachment import Attachment
 from agent.networks.expected import TaskEndpoint
 from agent.watched import wait_for
-from swarm.contract import DERIVED_MAC_OPTION, SHORT_ID
+from swarm.contract import DERIVED_MAC_OPTION, KEPT_MAC_OPTION, SHORT_ID
 from swarm.docker.client import EngineError
+from swarm.docker.interface_names import NAME_OPTION
 from swarm.errors import (
     DeadlineError,
     HostError,
@@ -85,6 +86,7 @@ POLICY_ATTEMPTS: Final = 8
 """Maximum number of attempts to identify a container that joins a network with a policy."""
 
 INTERFACE_PREFIX: Final = "ov"
+MAC_OPTION: Final = "com.docker.network.endpoint.macaddress"
 MAX_TEXT: Final = 4096
 MAX_LEFT: Final = 4096
 """Maximum number of endpoint removals queued while the node's networks are not running.
@@ -96,7 +98,6 @@ _FIXED_RESPONSES: Final[Mapping[str, Mapping[str, Any]]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
     "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
     "NetworkDriver.CreateNetwork": {},
-    "NetworkDriver.DeleteNetwork": {},
     "NetworkDriver.DiscoverNew": {},
     "NetworkDriver.DiscoverDelete": {},
     "NetworkDriver.ProgramExternalConnectivity": {},
@@ -123,7 +124,8 @@ class _PendingEndpoint:
         endpoint_id: empty until dockerd has created the endpoint.
         interface: the interface name that the user has chosen, if any.
         sysctls: the interface's sysctls that the user has set.
-        derives_mac: we replace ``mac``, which dockerd chose, once it has set the interface up.
+        final_mac: replaces ``mac``, which dockerd chose, once it has set the interface up. If it is
+            empty, it is derived from the IP address.
     """
 
     id: str
@@ -135,7 +137,7 @@ class _PendingEndpoint:
     endpoint_id: str = ""
     interface: str = ""
     sysctls: tuple[str, ...] = ()
-    derives_mac: bool = False
+    final_mac: str = ""
     is_joining: bool = False
 
     def address(self, version: int) -> str:
@@ -165,9 +167,10 @@ class Driver:
     Args:
         gate: provides this node's networks while they are running. Only new addresses need them.
         joining: returns a container that is being connected, given the ids of Docker's network and
-            endpoint; None if it is not known yet.
+            endpoint, and its namespace; None if it is not known yet.
         settled: is called with the ids of Docker's network and the endpoint once the container has
             its interface.
+        removing: is called with the ID of a network that dockerd is removing.
         data_root: returns the directory of dockerd's files, below ``root``.
         name_servers: returns the DNS servers in dockerd's configuration.
         group: owns the tasks that wait for interfaces.
@@ -183,8 +186,9 @@ class Driver:
         self,
         gate: NetworksGate,
         *,
-        joining: Callable[[str, str], Awaitable[Container | None]],
+        joining: Callable[[str, str, str], Awaitable[Container | None]],
         settled: Callable[[str, str], Awaitable[None]],
+        removing: Callable[[str], Awaitable[None]],
         data_root: Callable[[], Awaitable[str]],
         name_servers: Callable[[], Awaitable[tuple[str, ...]]],
         group: asyncio.TaskGroup,
@@ -197,6 +201,7 @@ class Driver:
         self._left: deque[str] = deque(maxlen=MAX_LEFT)
         self._joining = joining
         self._settled = settled
+        self._removing = removing
         self._data_root = data_root
         self._name_servers = name_servers
         self._checks_mac = checks_mac
@@ -215,12 +220,17 @@ class Driver:
             "IpamDriver.RequestPool": self._request_pool,
             "IpamDriver.RequestAddress": self._request_address,
             "IpamDriver.ReleaseAddress": self._release_address,
+            "NetworkDriver.DeleteNetwork": self._delete_network,
             "NetworkDriver.CreateEndpoint": self._create_endpoint,
             "NetworkDriver.DeleteEndpoint": self._delete_endpoint,
             "NetworkDriver.Join": self._join,
             "NetworkDriver.EndpointOperInfo": self._describe_endpoint,
             "NetworkDriver.Leave": self._leave,
         }
+
+    async def _delete_network(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        await self._removing(_text(request, "NetworkID"))
+        return {}
 
     # -- addresses -----------------------------------------------------------------------------
 
@@ -240,7 +250,7 @@ class Driver:
         wanted = _text(request, "Address").partition("/")[0]
         if _text(options, "RequestAddressType") == "com.docker.network.gateway":
             return {"Address": f"{wanted or subnet[1]}/{subnet.prefixlen}", "Data": {}}
-        mac = _text(options, "com.docker.network.endpoint.macaddress").lower()
+        mac = _text(options, MAC_OPTION).lower()
         try:
             pending = await self._reserve(network_id, subnet.version, wanted, mac)
         except (UnavailableError, DeadlineError):
@@ -341,7 +351,7 @@ class Driver:
         pending.endpoint_id = _text(request, "EndpointID")
         pending.interface = _text(options, NAME_OPTION)
         pending.sysctls = sysctl_names(options.get(SYSCTLS_OPTION))
-        pending.derives_mac = _text(options, DERIVED_MAC_OPTION) == "true"
+        pending.final_mac = _final_mac(options, pending.mac)
         return {"Interface": {} if mac else {"MacAddress": pending.mac}}
 
     async def _join(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -355,17 +365,16 @@ class Driver:
         networks = pending.networks
         task = pending.task
         interface = INTERFACE_PREFIX + endpoint_id[:SHORT_ID]
+        container = None
         if task is None:
-            container_id, name, labels = await self._container(
-                pending, netns, docker_network, endpoint_id
-            )
+            container = await self._container(pending, netns, docker_network, endpoint_id)
             wanted = AttachRequest(
                 target=pending.network_id,
-                container_id=container_id,
-                container_name=name or endpoint_id[:SHORT_ID],
+                container_id=container.id if container else _placeholder_id(netns),
+                container_name=container.name if container else endpoint_id[:SHORT_ID],
                 netns=netns,
                 outbound=False,
-                labels=labels,
+                labels=container.labels if container else None,
             )
         else:
             wanted = task.request
@@ -378,7 +387,7 @@ class Driver:
             wanted,
             netns=netns,
             interface=interface,
-            mac="" if pending.derives_mac else pending.mac,
+            mac=pending.final_mac,
             owner=NetnsOwner.DOCKER,
             upstreams=upstreams,
             endpoint_id=endpoint_id,
@@ -390,13 +399,17 @@ class Driver:
         self._pending = [held for held in self._pending if held is not pending]
         if pending.sysctls:
             await networks.change(endpoint_id, user_sysctls=pending.sysctls)
-        if pending.derives_mac and attachment.mac != pending.mac and self._checks_mac():
+        if container is not None and endpoint_id in container.aliases:
+            await networks.change(endpoint_id, **container.fields_of(endpoint_id))
+        changes_mac = pending.mac not in {"", attachment.mac}
+        if changes_mac and self._checks_mac():
             self._mac_changes[endpoint_id] = asyncio.Event()
         self.await_interface(networks, docker_network, attachment, pending.mac)
         # With DstName, Docker 29.8 would also apply a name that is taken or reserved.
         names = {"SrcName": interface, "DstPrefix": name_prefix(pending.interface, endpoint_id)}
         # On a bridged network, the command may begin by rearranging the interface.
-        if pending.interface or networks.local.by_id[attachment.network_id].overlay.l2:
+        is_bridged = networks.local.by_id[attachment.network_id].overlay.l2
+        if pending.interface or is_bridged or (changes_mac and pending.final_mac):
             self._setups[endpoint_id] = _Setup(pending.interface, netns)
         answer = {"InterfaceName": names, "StaticRoutes": []}
         expected = networks.expected.of_container(wanted.container_id)
@@ -439,23 +452,31 @@ class Driver:
 
     async def _container(
         self, pending: _PendingEndpoint, netns: str, docker_network: str, endpoint_id: str
-    ) -> tuple[str, str, Mapping[str, str] | None]:
-        """Return the ID, name and labels of the container that owns a network namespace.
+    ) -> Container | None:
+        """Return the container that owns a network namespace, or None if it is not known yet.
 
-        All endpoints of a container share these values.
+        All endpoints of a container share its ID, so none is identified before the others.
         """
-        for attachment in pending.networks.attachments():
-            if attachment.owner is NetnsOwner.DOCKER and attachment.netns == netns:
-                return attachment.container_id, attachment.container_name, attachment.labels
+        for sibling in pending.networks.attachments():
+            if sibling.owner is not NetnsOwner.DOCKER or sibling.netns != netns:
+                continue
+            if sibling.labels is None:
+                return None
+            if sibling.service is None:
+                container = await self._joining(docker_network, endpoint_id, netns)
+                if container is not None and container.id == sibling.container_id:
+                    return replace(container, labels=sibling.labels)
+            name = sibling.container_name
+            return Container(id=sibling.container_id, name=name, labels=sibling.labels)
         # Under a policy, a container without name and labels has no rights until they are known.
         network = pending.networks.reservations[pending.id].networks[0].network
         is_open = policy.mode_of(network.spec.annotations.labels) is policy.Mode.OPEN
         for _ in range(1 if is_open else POLICY_ATTEMPTS):
-            container = await self._joining(docker_network, endpoint_id)
+            container = await self._joining(docker_network, endpoint_id, netns)
             if container is not None:
                 check_docker_labels(container.labels)
-                return container.id, container.name, container.labels
-        return hashlib.sha256(netns.encode()).hexdigest(), "", None
+                return container
+        return None
 
     async def _leave(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """Handle ``Leave`` by preparing the interface for dockerd to move back to the host.
@@ -573,6 +594,24 @@ class Driver:
         setup = self._setups.pop(endpoint_id, None)
         if setup is not None:
             setup.has_ended.set()
+
+
+def _placeholder_id(netns: str) -> str:
+    """Return the key under which a container's endpoints are kept until its ID is known."""
+    return hashlib.sha256(netns.encode()).hexdigest()
+
+
+def _final_mac(options: Mapping[str, Any], from_docker: str) -> str:
+    """Return the MAC address that an endpoint's options ask for, or "" for a derived one."""
+    if _text(options, DERIVED_MAC_OPTION) == "true":
+        return ""
+    kept = _text(options, KEPT_MAC_OPTION)
+    if not kept or MAC_OPTION in options:
+        return from_docker
+    digits = re.sub(r"[-:.]", "", kept)
+    if not re.fullmatch(r"[0-9a-fA-F]{12}", digits):
+        raise InvalidArgumentError(f"{KEPT_MAC_OPTION} must be a MAC address")
+    return bytes.fromhex(digits).hex(":")
 
 
 def _unconnected_task(networks: Networks, network_id: str, ip: str) -> TaskEndpoint | None:

@@ -16,9 +16,11 @@ import structlog
 
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines import sandboxes
+from agent.engines.descriptions import read_container
 from agent.engines.detect import Event
-from agent.engines.docker import Docker, read_container
+from agent.engines.docker import Docker
 from agent.engines.host import CONNECTED, HostEngine
+from agent.engines.inspections import Inspections
 from agent.engines.networks import EngineNetworks
 from agent.lifecycle.supervision import cancel
 from agent.networks import Attachment, NetnsOwner, Networks, ServiceConfig, Stage
@@ -57,7 +59,7 @@ class LanContainers:
         self._group = asyncio.TaskGroup()
         self._by_copy: Mapping[str, Network] = {}  # by the engine's ID
         self._watching: asyncio.Task[None] | None = None
-        self._is_outdated: dict[str, bool] = {}  # for each container that is being inspected
+        self._refresh_soon = Inspections(self._group, self._refresh).request
 
     async def run(self) -> None:
         """Follow the engine until cancelled."""
@@ -135,27 +137,18 @@ class LanContainers:
             await self._set(container_id, [_awaited(lan, container_id, sandbox) for lan in lans])
             self._refresh_soon(container_id)
 
-    def _refresh_soon(self, container_id: str) -> None:
-        if container_id not in self._is_outdated:
-            self._group.create_task(self._refresh(container_id))
-        self._is_outdated[container_id] = True
-
     async def _refresh(self, container_id: str) -> None:
-        """Inspect a container, and again if it has changed meanwhile."""
-        while self._is_outdated[container_id]:
-            self._is_outdated[container_id] = False
-            try:
-                endpoints = await self._docker.inspect(container_id, self._read_endpoints)
-            except SwarmError as error:
-                known = self._lans.attachments(container_id)
-                endpoints = [own for own in known if netns_exists(own.netns)]
-                if isinstance(error, EngineError) and error.code == NOT_FOUND:
-                    endpoints = []
-                elif self._engine.is_up:  # Otherwise, retry when the engine is back.
-                    self._is_outdated[container_id] = True
-                    await asyncio.sleep(RETRY)
-            await self._set(container_id, endpoints)
-        del self._is_outdated[container_id]
+        try:
+            endpoints = await self._docker.inspect(container_id, self._read_endpoints)
+        except SwarmError as error:
+            known = self._lans.attachments(container_id)
+            endpoints = [own for own in known if netns_exists(own.netns)]
+            if isinstance(error, EngineError) and error.code == NOT_FOUND:
+                endpoints = []
+            elif self._engine.is_up:  # Otherwise, retry when the engine is back.
+                self._refresh_soon(container_id)
+                await asyncio.sleep(RETRY)
+        await self._set(container_id, endpoints)
 
     def _read_endpoints(self, description: Any) -> list[Attachment]:
         container = read_container(description)
@@ -170,12 +163,9 @@ class LanContainers:
             attachment = replace(
                 _awaited(lan, container.id, sandbox),
                 endpoint_id=endpoint_id,
-                container_name=container.name,
                 addresses=_addresses(endpoint),
-                aliases=container.aliases[endpoint_id],
-                links=container.links[endpoint_id],
-                priority=container.priorities[endpoint_id],
                 waiting=False,
+                **container.fields_of(endpoint_id),
             )
             if TASK_LABEL in container.labels:
                 attachment = self._as_task(attachment, container.labels[TASK_LABEL], description)

@@ -12,14 +12,9 @@ from agent.linux import rtnetlink
 from agent.linux.netlink import NETLINK_ROUTE
 from agent.linux.rtnetlink import RouteSocket
 from agent.linux.subscription import receive, subscribe
+from swarm.docker.interface_names import temporary_prefix
 from swarm.errors import ConflictError, InvalidArgumentError
 from swarm.linux.netns import in_netns
-
-NAME_OPTION: Final = "com.docker.network.endpoint.ifname"
-"""Driver option that sets the interface name (``interface_name`` in Compose).
-
-Docker 28 applies it only to its built-in drivers.
-"""
 
 SYSCTLS_OPTION: Final = "com.docker.network.endpoint.sysctls"
 """Driver option that sets sysctls of the interface. dockerd applies them itself."""
@@ -60,7 +55,7 @@ def name_prefix(chosen: str, endpoint_id: str) -> str:
 
     A renamed interface keeps that name as an alternative one, so it must be free on the host too.
     """
-    return f"ov{endpoint_id[:10]}-" if _is_free(chosen) else "eth"
+    return temporary_prefix(endpoint_id) if _is_free(chosen) else "eth"
 
 
 def _is_free(name: str) -> bool:

@@ -11,6 +11,7 @@ from typing import Final
 
 import structlog
 
+from agent.engines import stale_endpoints
 from agent.engines.docker import Docker, EngineNetwork
 from agent.engines.plugin import NAME
 from agent.engines.subnets import SharedSubnets
@@ -18,7 +19,7 @@ from agent.networks.network import is_overlay, overlay_network
 from agent.watched import Watched, wait_for
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.client import EngineError
-from swarm.docker.network_copies import copy_name
+from swarm.docker.network_copies import copy_name, original_name
 from swarm.errors import ConflictError, HostError, SwarmError
 from swarm.model import Annotations, Network, NetworkAttachment, NetworkSpec
 from swarm.util.disk import on_disk
@@ -26,6 +27,9 @@ from swarm.util.ip import parse_interface
 
 SYNC_RETRY: Final = 10.0
 """Retry interval after the engine has refused to create or remove a network, in seconds."""
+
+REPLACE_SECONDS: Final = 10.0
+"""Maximum time for which the removal of a copy waits for its replacement, in seconds."""
 
 LAN_DRIVERS: Final = frozenset({"ipvlan", "macvlan"})
 """Drivers of node-local networks whose containers reach those on other nodes."""
@@ -88,6 +92,9 @@ class EngineNetworks:
         changed: set this event to trigger a reconciliation.
         attachable: the attachable networks, or None until a manager has listed them.
         applied: the value of ``attachable`` in the last reconciliation, even if that failed.
+        copies: the engine's IDs of the attachable networks, by name. Containers that are not
+            running have been pointed at them; clear it to have that checked again.
+        reconnected: is called when a container can start again, which it may have tried in vain.
     """
 
     def __init__(self, docker: Docker, records: Path, subnets: SharedSubnets) -> None:
@@ -97,6 +104,11 @@ class EngineNetworks:
         self._subnets = subnets
         self.attachable: Sequence[Network] | None = None
         self.applied: Watched[Sequence[Network] | None] = Watched(None)
+        self.copies: Mapping[str, str] = {}
+        self.reconnected: Callable[[], None] = lambda: None
+        self._provided: dict[str, Network] = {}  # the networks of tasks, by their copies' names
+        self._removing = ""  # the ID of the copy that we are removing
+        self._next_pass: asyncio.Event | None = None  # set when the next reconciliation has ended
         self._withdrawn = False
         self._refusals: dict[str, str] = {}
         """The last creation error of each network, kept so that it is logged only once.
@@ -104,6 +116,7 @@ class EngineNetworks:
         An error can be permanent, for example if the node lacks the ``--config-from`` network.
         """
         self._lock = asyncio.Lock()
+        self._changes = 0  # The number of networks that we have tried to create or remove.
         self._listings = 0  # The number of list requests that provide() has started.
         self._listed: Sequence[EngineNetwork] | None = None  # None after we change a network.
 
@@ -117,16 +130,32 @@ class EngineNetworks:
         ``in_use`` returns the IDs of the networks that tasks need.
         """
         self._withdrawn = False
-        while True:
-            self.changed.clear()
-            is_complete = False
-            attachable = self.attachable
-            try:
-                is_complete = await self._synchronize(in_use)
-            except SwarmError as error:
-                log.info("engine.networks.delayed", reason=str(error))
-            self.applied.set(attachable)
-            await wait_for(self.changed, None if is_complete else SYNC_RETRY)
+        self._next_pass = asyncio.Event()
+        try:
+            while True:
+                self.changed.clear()
+                this_pass = self._next_pass
+                self._next_pass = asyncio.Event()
+                is_complete = False
+                attachable = self.attachable
+                try:
+                    is_complete = await self._synchronize(in_use)
+                except SwarmError as error:
+                    log.info("engine.networks.delayed", reason=str(error))
+                self.applied.set(attachable)
+                this_pass.set()
+                await wait_for(self.changed, None if is_complete else SYNC_RETRY)
+        finally:
+            self._next_pass = None
+
+    async def replace(self, copy_id: str) -> None:
+        """Create a copy again that dockerd is removing for a user, and wait for that.
+
+        dockerd already hides the old copy. So when a prune returns, containers can start as before.
+        """
+        if self._next_pass is not None and copy_id != self._removing:
+            self.changed.set()
+            await wait_for(self._next_pass, REPLACE_SECONDS)
 
     async def provide(self, assigned: NetworkAttachment) -> str:
         """Return the name of the Docker network for a task's attachment, creating it if needed.
@@ -153,6 +182,7 @@ class EngineNetworks:
             copies = [existing for existing in known if self._swarm_id(existing) == network.id]
             for copy in sorted(copies, key=lambda copy: copy.name != name):
                 if wanted <= copy.subnets:
+                    self._provided[copy.name] = network
                     return copy.name
             taken = next((existing for existing in known if existing.name == name), None)
             outdated = taken is not None and self._swarm_id(taken) not in {"", network.id}
@@ -164,6 +194,7 @@ class EngineNetworks:
                     )
                 name = f"{name}.{secrets.token_hex(3)}"
             await self._create(network, name)
+            self._provided[name] = network
         return name
 
     async def refresh(self) -> None:
@@ -211,6 +242,7 @@ class EngineNetworks:
                 return True
             attachable: Mapping[str, Network] = {network.id: network for network in self.attachable}
             known = await self._list()
+            changes = self._changes
             needed = in_use()
             kept = {"", *attachable, *needed}
             accepted = [
@@ -228,7 +260,43 @@ class EngineNetworks:
                         log.warning("engine.network.refused", name=name, reason=str(error))
                     refusals[network.id] = str(error)
             self._refusals = refusals
+            if self._changes != changes:
+                known = await self._docker.networks()
+            await self._restore_provided(known, needed)
+            await self._reconnect_containers(known, attachable)
         return all(accepted)
+
+    async def _restore_provided(
+        self, known: Sequence[EngineNetwork], needed: Collection[str]
+    ) -> None:
+        """Create the copies again that were removed before their tasks could start."""
+        names = {copy.name for copy in known}
+        for name, network in tuple(self._provided.items()):
+            if network.id not in needed:
+                del self._provided[name]
+            elif name not in names:
+                await self._create(network, name)
+
+    async def _reconnect_containers(
+        self, known: Sequence[EngineNetwork], attachable: Mapping[str, Network]
+    ) -> None:
+        """Let the containers that are not running start on the current copies."""
+        copies = {copy.name: copy.id for copy in known if self._swarm_id(copy) in attachable}
+        if copies == self.copies:
+            return
+        by_name = {network.spec.annotations.name: network for network in attachable.values()}
+        taken = {copy.name for copy in known}
+        for container in await self._docker.standalone_containers(stale_endpoints.NOT_RUNNING):
+            for name in container["NetworkSettings"]["Networks"] or ():
+                # A container's network mode cannot change, so its additional copy must return.
+                original = original_name(name)
+                if name not in taken and name != original and original in by_name:
+                    copies[name] = await self._create(by_name[original], name)
+                    taken.add(name)
+            if stale_endpoints.stale_networks(container, copies):
+                await stale_endpoints.reconnect(self._docker, container["Id"], copies)
+                self.reconnected()
+        self.copies = copies
 
     async def _offer(
         self, network: Network, present: Mapping[tuple[str, str], EngineNetwork], *, has_tasks: bool
@@ -248,7 +316,6 @@ class EngineNetworks:
             if has_tasks or await self._docker.endpoints(copy.id) or not await self._remove(copy):
                 name = additional
         await self._create(network, name)
-        await self._docker.reconnect_stopped(name)
 
     @contextlib.asynccontextmanager
     async def _locked(self) -> AsyncIterator[None]:
@@ -264,6 +331,7 @@ class EngineNetworks:
 
     async def _create(self, network: Network, name: str) -> str:
         self._listed = None
+        self._changes += 1
         engine_id = await self._docker.create_network(network, name)
         if not is_overlay(network):
             try:
@@ -277,11 +345,15 @@ class EngineNetworks:
     async def _remove(self, copy: EngineNetwork) -> bool:
         """Remove one of the engine's networks; return False if containers still use it."""
         self._listed = None
+        self._changes += 1
+        self._removing = copy.id
         try:
             await self._docker.remove_network(copy.id)
         except EngineError as error:
             log.warning("engine.network.kept", name=copy.name, reason=str(error))
             return False
+        finally:
+            self._removing = ""
         await self._records.remove(copy.id)
         log.info("engine.network.removed", name=copy.name)
         return True

@@ -93,6 +93,15 @@ class Plugins:
             group.create_task(self._cni_server.run())
             group.create_task(self._serve_docker())
 
+    @property
+    def attachable(self) -> Sequence[Network]:
+        """The swarm's attachable networks, once a manager has listed them."""
+        return self._attachable.value or ()
+
+    async def networks(self) -> Networks:
+        """Return the node's networks, after waiting for them as long as an engine's call would."""
+        return await self._gate.require()
+
     def _no_manager(self) -> str:
         if self._session is None or self._session.phase is SessionPhase.ACTIVE:
             return ""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
@@ -49,6 +49,9 @@ _VANISHED: Final = 255
 _OUR_FAILURE: Final = re.compile(rf'{NAME}: |/{NAME}\.sock|"{NAME}"')
 """Matches the driver's refusals, and Docker's own errors for a driver that does not answer."""
 
+_MISSING_NETWORK: Final = re.compile(r"network \S+ not found")
+"""Matches Docker's error for a start between the removal of a copy and its replacement."""
+
 log = structlog.get_logger(component="engines")
 
 
@@ -70,24 +73,36 @@ async def after_outages(
                 break
 
 
-async def restart_failed(docker: Docker) -> bool:
-    """Start the containers that Docker has given up on. Return whether all have started."""
+async def restart_failed(docker: Docker, copies: Collection[str]) -> bool:
+    """Start the containers that Docker has given up on. Return whether all have started.
+
+    ``copies`` are the names of the swarm's networks in the engine.
+    """
     try:
-        stopped = await docker.stopped_containers()
-        if not stopped:
+        listed = await docker.standalone_containers(["exited"])
+        if not listed:
             return True
+        stopped = [await docker.find_container(entry["Id"]) for entry in listed]
         startup = await docker.startup()
     except SwarmError as error:
         log.debug("containers.unknown", reason=str(error))
         return False
     now = time.time()
     booted_at = now - time.clock_gettime(time.CLOCK_BOOTTIME)
-    due = [own["Id"] for own in stopped if is_due(own, startup, booted_at=booted_at, now=now)]
+    due = []
+    for container in filter(None, stopped):
+        if is_due(container, startup, booted_at=booted_at, now=now, copies=copies):
+            due.append(container["Id"])
     return all(await asyncio.gather(*(_start(docker, container_id) for container_id in due)))
 
 
 def is_due(
-    container: Mapping[str, Any], startup: tuple[float, float], *, booted_at: float, now: float
+    container: Mapping[str, Any],
+    startup: tuple[float, float],
+    *,
+    booted_at: float,
+    now: float,
+    copies: Collection[str] = (),
 ) -> bool:
     """Return whether a stopped container should run. See also :meth:`Docker.startup`."""
     state = container["State"]
@@ -96,6 +111,8 @@ def is_due(
         return False
     if _OUR_FAILURE.search(state["Error"]):
         return True
+    if _MISSING_NETWORK.search(state["Error"]):
+        return any(name in copies for name in container["NetworkSettings"]["Networks"])
     if state["Error"]:
         # A sidecar fails to start until the owner of its network namespace runs again.
         if not container["HostConfig"]["NetworkMode"].startswith("container:"):

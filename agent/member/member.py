@@ -14,6 +14,7 @@ import structlog
 from agent.config import Options
 from agent.dns.service import DnsService
 from agent.engines.cni.files import RuntimeFiles
+from agent.engines.plugins import Plugins
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.keeper.protocol import GUARD, PORT
@@ -310,6 +311,10 @@ class Member:
     @property
     def current_networks(self) -> Networks | None:
         return self.running.networks if self.running else None
+
+    @property
+    def plugins(self) -> Plugins:
+        return self._plugins
 
     def networks(self) -> Networks:
         """Return this node's networks, or raise PreconditionError if they are not running."""

@@ -12,14 +12,15 @@ from enum import Enum, StrEnum, auto
 from typing import Final
 
 from agent.dataplane import LocalEndpoint, OverlayNetwork
-from agent.dns.names import Links, fold
+from agent.dns.names import ENGINE_NETWORKS, Links, fold
 from agent.ports.hostports import HostPort
 from swarm.errors import ConflictError, InvalidArgumentError
 from swarm.model import NetworkAttachment, PortConfig, PortProtocol, PublishMode, Task
 from swarm.settings import addressing
 from swarm.util.ip import IPAddress, parse_interface
 
-MAX_ALIASES: Final = 64
+MAX_ALIASES: Final = 1000
+"""Maximum number of a container's aliases on one network. They must fit into one gossip entry."""
 MAX_LINKS: Final = 1024
 """Maximum number of a container's links on one network."""
 MAX_INTERFACES: Final = 256
@@ -179,6 +180,8 @@ class AttachRequest:
             raise InvalidArgumentError("no network was specified")
         if len(self.aliases) > MAX_ALIASES:
             raise InvalidArgumentError(f"there are more than {MAX_ALIASES} aliases")
+        if len("".join(self.aliases).encode(errors="replace")) > MAX_ALIASES * MAX_NAME:
+            raise InvalidArgumentError("the aliases are too long: use fewer of them")
         for name in (self.container_name, *self.aliases):
             if not 0 < len(name) <= MAX_NAME:
                 raise InvalidArgumentError(
@@ -212,6 +215,7 @@ class Attachment:
             back. It is not announced meanwhile.
         links: (alias, name) pairs that only this container resolves, or None until its engine has
             reported them.
+        link_aliases: the aliases of the container's links on all networks, also the engine's own.
         user_sysctls: see :class:`~agent.dataplane.model.LocalEndpoint`.
     """
 
@@ -236,7 +240,23 @@ class Attachment:
     waiting: bool = False
     labels: Mapping[str, str] | None = field(default_factory=dict)
     links: tuple[tuple[str, str], ...] | None = ()
+    link_aliases: tuple[str, ...] = ()
     user_sysctls: tuple[str, ...] = ()
+
+    @property
+    def is_identified(self) -> bool:
+        """False while the container's ID and name are placeholders, which nobody may see."""
+        return self.labels is not None
+
+    @property
+    def shown_id(self) -> str:
+        """The container's ID, or "" while it is unknown."""
+        return self.container_id if self.is_identified else ""
+
+    @property
+    def shown_name(self) -> str:
+        """The container's name, or "" while it is unknown."""
+        return self.container_name if self.is_identified else ""
 
     @property
     def sandbox(self) -> str:
@@ -252,7 +272,7 @@ class Attachment:
     def names(self) -> frozenset[str]:
         """The names by which a network's options can refer to the container, in lower case."""
         service = self.service or ServiceConfig()
-        own = (self.container_name, self.container_id[:12], *self.aliases)
+        own = (self.shown_name, self.shown_id[:12], *self.aliases)
         names = (*own, service.service_name, *service.aliases)
         return frozenset(name.lower() for name in names if name)
 
@@ -326,9 +346,13 @@ def new_attachment(
 def links_of(attachments: Iterable[Attachment]) -> Links:
     """Return the links of a container's endpoints, for its DNS server."""
     links = {}
+    aliases: set[str] = set()
     for attachment in attachments:
+        aliases.update(map(fold, attachment.link_aliases))
         for alias, name in attachment.links or ():
             links[attachment.network_id, fold(alias)] = fold(name)
+    for alias in aliases - {alias for _, alias in links}:
+        links[ENGINE_NETWORKS, alias] = ""
     return links
 
 

@@ -79,6 +79,9 @@ class ManagerEvents:
         # The id of an engine's container differs from that of its reservation.
         container_id = self._networks.task_container(task.id) or container_id
         async with self._networks.lock(container_id):  # an attach may be about to use it
+            if self._networks.task_container(task.id) not in {"", container_id}:
+                self._operations.start(self._check_task(task))  # It has just been identified.
+                return
             for attachment in self._networks.attachments(container_id):
                 if attachment.attachment_id == task.id:
                     if task.desired_state > TaskState.RUNNING:
@@ -112,5 +115,5 @@ class ManagerEvents:
                 await self._networks.detach_locked(attachment)
                 return
             self._networks.amend(attachment, attachment_id=task.id)
-            self._allocations.report(task.id, TaskState.RUNNING, container_id)
+            self._allocations.report(task.id, TaskState.RUNNING, attachment.shown_id)
             self._session.forget(attachment.attachment_id)

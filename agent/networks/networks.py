@@ -14,7 +14,7 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
@@ -183,7 +183,7 @@ class Networks:
             attachment = await self._connect(request, task.id, task.networks[0])
             # Ending it earlier would let the manager's next event release the addresses.
             self.reservations.end(reservation_id)
-            self._allocations.report(task.id, TaskState.RUNNING, request.container_id)
+            self._allocations.report(task.id, TaskState.RUNNING, attachment.shown_id)
             return attachment
 
     @_operation
@@ -346,6 +346,21 @@ class Networks:
                 await self._dataplane.settle(changed.local_endpoint())
             self.amend(attachment, **changes)
             await self._dns.update(changed.container_id)
+
+    @_operation
+    async def identify(self, /, endpoint_id: str, container_id: str) -> None:
+        """Give an endpoint and its siblings their container's real ID in place of a placeholder."""
+        async with self.locked(endpoint_id) as attachment:
+            if attachment is None or attachment.container_id == container_id:
+                return
+            async with self.lock(container_id):
+                await self.dns.rename(attachment.container_id, container_id)
+                for sibling in self.attachments(attachment.container_id):
+                    changed = self.amend(sibling, container_id=container_id)
+                    self._allocations.report(changed.attachment_id, TaskState.RUNNING, container_id)
+                    if changed.names != sibling.names and not changed.waiting:
+                        await self._dataplane.settle(changed.local_endpoint())
+                await self._dns.update(container_id)
 
     async def publish(self, container_id: str, ports: Sequence[str]) -> None:
         """Publish a task's ports on this host, unless they are already published.
@@ -694,6 +709,11 @@ class Networks:
     @asynccontextmanager
     async def locked(self, endpoint_id: str) -> AsyncIterator[Attachment | None]:
         """Lock an endpoint's container; yield the endpoint, or None if it no longer exists."""
-        attachment = self.local.attachment(endpoint_id)
-        async with self.lock(attachment.container_id) if attachment else nullcontext():
-            yield self.local.attachment(endpoint_id)
+        while attachment := self.local.attachment(endpoint_id):
+            async with self.lock(attachment.container_id):
+                current = self.local.attachment(endpoint_id)
+                # Otherwise, the container has been identified, and now has another lock.
+                if current is None or current.container_id == attachment.container_id:
+                    yield current
+                    return
+        yield None

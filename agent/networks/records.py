@@ -68,7 +68,7 @@ def member_of(attachment: Attachment) -> NetworkMember:
     return NetworkMember(
         owner=owner_of(attachment),
         local=True,
-        pending=attachment.labels is None,
+        pending=not attachment.is_identified,
         outbound=None if rules is None else (outbound_name(attachment.endpoint_id), rules),
     )
 
@@ -97,7 +97,7 @@ def owner_of(attachment: Attachment) -> Owner:
             policy.check_labels({policy.ALLOW: labels[policy.ALLOW]}, standalone=True)
             allow = policy.format_rules(policy.parse_allow(labels[policy.ALLOW]))
     return Owner(
-        container=attachment.container_name,
+        container=attachment.shown_name,
         labels=tuple(policy.label_digest(*label) for label in shortest[:MAX_LABELS]),
         allow=allow,
     )
@@ -112,7 +112,7 @@ def endpoint_records(
     """
     service = attachment.service or ServiceConfig(stage=Stage.SERVING)
     starting = service.stage is Stage.STARTING
-    if (starting and not service.early) or attachment.waiting:
+    if (starting and not service.early) or attachment.waiting or not attachment.is_identified:
         return {}
     if exposure in {Exposure.NONE, Exposure.LOCATION}:
         return {}

@@ -57,6 +57,17 @@ class Reservations:
         self._tasks[task.id] = task
         return task.id, allocated_addresses(task.networks[0])
 
+    async def check(self, network: str, addresses: tuple[str, ...]) -> None:
+        """Raise the error, if any, with which the managers refuse a container on a network."""
+        await self._allocations.wait_released(RELEASE_SECONDS)
+        reservation_id, _ = await self.obtain(network, addresses)
+        try:
+            await self._allocations.release_now(reservation_id)
+        except BaseException:
+            self.release(reservation_id)
+            raise
+        self.end(reservation_id)
+
     async def replace(
         self, reservation_id: str, network_id: str, addresses: tuple[str, ...]
     ) -> tuple[str, tuple[str, ...]]:

@@ -77,7 +77,7 @@ def _links(attachments: Sequence[Attachment]) -> dict[str, Links]:
     """Return the links of each container that has any, by its ID."""
     by_sandbox: dict[str, list[Attachment]] = {}
     for attachment in attachments:
-        if attachment.links:
+        if attachment.links or attachment.link_aliases:
             by_sandbox.setdefault(attachment.sandbox, []).append(attachment)
     linking = (own for own in attachments if own.sandbox in by_sandbox)
     return {own.container_id: links_of(by_sandbox[own.sandbox]) for own in linking}

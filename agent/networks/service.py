@@ -121,8 +121,9 @@ class NetworkService:
             try:
                 with local.balancer.restoring_ports():
                     waiting_for("the list of the host's processes")
-                    local.load()
-                    await self._unconfirmed.adopt()
+                    with self._dns.names.rebuilding():
+                        local.load()
+                        await self._unconfirmed.adopt()
                     waiting_for("the containers' interfaces")
                     await self._restore()
                     waiting_for("the routing mesh")
@@ -152,7 +153,7 @@ class NetworkService:
             await self.networks.restore_ports(attachment)
             if attachment.service is None:
                 self._allocations.report(
-                    attachment.attachment_id, TaskState.RUNNING, attachment.container_id
+                    attachment.attachment_id, TaskState.RUNNING, attachment.shown_id
                 )
         self._operations.start(
             self._restore_dns([*running, *self.networks.local.lans.attachments()])

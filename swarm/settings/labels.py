@@ -379,6 +379,10 @@ LABELS: Final = (
     _internal(
         "overswarm.task", "the task whose addresses the endpoint gets", Place.ENDPOINT_OPTION
     ),
+    _internal(contract.BLANK_OPTION, "undoes a refused connection", Place.ENDPOINT_OPTION),
+    _internal(
+        contract.KEPT_MAC_OPTION, "keeps the MAC address after a prune", Place.ENDPOINT_OPTION
+    ),
     _internal(
         contract.DERIVED_MAC_OPTION,
         "keeps the MAC address after a migration",

@@ -19,7 +19,7 @@ from agent.api import convert
 from agent.diagnostics import answers
 from agent.engines import driver
 from agent.engines.cni import requests, server
-from agent.engines.docker import Container
+from agent.engines.descriptions import Container
 from agent.engines.host import HostEngine
 from agent.networks import Networks, NetworksGate
 from agent.ports import hostports
@@ -156,7 +156,7 @@ def docker_plugin(data: bytes) -> None:
     """Calls of dockerd to its network driver, one after another."""
 
     async def use(networks: Networks) -> None:
-        async def joining(_: str, __: str) -> Container:
+        async def joining(*_: str) -> Container:
             return Container(id=CONTAINER, name="web")
 
         async def settled(_: str, __: str) -> None:
@@ -175,6 +175,7 @@ def docker_plugin(data: bytes) -> None:
             gate,
             joining=joining,
             settled=settled,
+            removing=lambda _: asyncio.sleep(0),
             data_root=lambda: asyncio.sleep(0, "/nowhere"),
             name_servers=lambda: asyncio.sleep(0, ()),
             group=group,

@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
-from agent.engines.docker import read_container
-from agent.networks.attachment import MAX_ALIASES, MAX_LINKS
+from agent.engines.descriptions import read_container
+from agent.gossip.networkdb.wire import MAX_VALUE
+from agent.gossip.records import MAX_LIST
+from agent.networks.attachment import MAX_ALIASES, MAX_LINKS, MAX_NAME
 from swarm.linux.peers import root_of
 
 ID = "c" * 64
@@ -44,6 +46,12 @@ def test_aliases_are_limited() -> None:
     assert read_container(container(Aliases=None)).aliases == {"e1": ()}
 
 
+def test_the_most_aliases_fit_into_a_gossip_entry() -> None:
+    framing, other_fields = 3, 2048
+    assert MAX_ALIASES < MAX_LIST
+    assert MAX_ALIASES * (MAX_NAME + framing) + other_fields < MAX_VALUE
+
+
 def test_an_engine_in_our_mount_namespace_has_our_root(tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
     with socket.socket(socket.AF_UNIX) as engine:
@@ -56,6 +64,6 @@ def test_an_engine_in_our_mount_namespace_has_our_root(tmp_path: Path) -> None:
 
 def test_links_are_read_in_all_forms_and_limited() -> None:
     found = read_container(container(Links=["db:store", "/cache:/web/redis", "plain"]))
-    assert found.links == {"e1": (("store", "db"), ("redis", "cache"))}
+    assert found.links == {"e1": (("store", "db"), ("redis", "cache"), ("plain", "plain"))}
     many = [f"db:alias{number}" for number in range(MAX_LINKS + 1)]
     assert len(read_container(container(Links=many)).links["e1"]) == MAX_LINKS

@@ -365,6 +365,9 @@ class FakeDns:
         self.upstreams[key] = upstreams
         self.links[key] = None if awaits_links else links
 
+    async def rename(self, old: str, new: str) -> None:
+        self.served[new] = self.served.pop(old)
+
     def restored(self) -> None:
         """There is no keeper."""
 

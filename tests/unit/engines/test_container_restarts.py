@@ -58,3 +58,10 @@ def test_only_sidecars_and_our_own_failures_are_retried(policy):
     assert starts(container(policy=policy, mode="container:vpn", error="vpn is not running"))
     assert starts(container(policy=policy, error=f"{NAME}: no manager"), startup=(0, 0))
     assert not starts(container(policy=policy, error="port is already allocated"))
+
+
+@pytest.mark.parametrize(("copies", "wanted"), [({"blue"}, True), ({"red"}, False)])
+def test_a_container_that_missed_its_network_is_started_once_that_is_back(copies, wanted):
+    details = container(error=f"network {'a' * 64} not found")
+    details["NetworkSettings"] = {"Networks": {"blue": {}}}
+    assert is_due(details, (0, 0), booted_at=BOOT, now=READY, copies=copies) is wanted

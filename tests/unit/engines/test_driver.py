@@ -15,8 +15,8 @@ from support.samples.networks import SampleNode, network, published
 from support.waiting import until
 
 from agent.engines import driver as module
+from agent.engines.descriptions import Container
 from agent.engines.detect import TASK_OPTION
-from agent.engines.docker import Container
 from agent.engines.driver import Driver
 from agent.engines.host import EngineState, HostEngine, Phase
 from agent.networks import NetnsOwner, Networks, NetworksGate
@@ -101,7 +101,7 @@ async def engine(
 ) -> AsyncIterator[Dockerd]:
     started: list[str] = []
 
-    async def joining(_: str, __: str) -> Container:
+    async def joining(*_: str) -> Container:
         return Container(id=CONTAINER, name="web")
 
     async def settled(_: str, endpoint_id: str) -> None:
@@ -118,6 +118,7 @@ async def engine(
                     gate,
                     joining=joining,
                     settled=settled,
+                    removing=None,
                     data_root=data_root,
                     name_servers=None,
                     group=group,
@@ -267,6 +268,7 @@ async def test_without_networks_releases_succeed_and_requests_share_one_wait(
         gate,
         joining=None,
         settled=None,
+        removing=None,
         data_root=None,
         name_servers=None,
         await_link=None,
@@ -413,3 +415,20 @@ async def test_a_failing_setup_ends_with_its_endpoint(world, monkeypatch):
         await until(lambda: len(errors) < 10**5)
         await dockerd.networks.detach(ENDPOINT)
     assert errors
+
+
+async def test_a_placeholder_is_never_announced_and_gives_way_to_the_real_id(world):
+    async with engine(world) as dockerd:
+        dockerd.driver._joining = lambda *_: asyncio.sleep(0)  # dockerd is starting
+        await dockerd.run()
+        networks = dockerd.networks
+        (unknown,) = networks.attachments()
+        assert (published(world), unknown.names, unknown.shown_id) == (None, frozenset(), "")
+        await asyncio.gather(
+            networks.identify(ENDPOINT, CONTAINER),
+            networks.change(ENDPOINT, container_name="web", labels={}),
+        )
+        assert (published(world).name, published(world).task_aliases) == ("web", (CONTAINER[:12],))
+        assert list(world.dns.served) == [CONTAINER]
+        assert networks.attachments(CONTAINER) == networks.attachments()
+        assert networks.attachments(unknown.container_id) == []
