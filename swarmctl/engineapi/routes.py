@@ -11,6 +11,7 @@ import structlog
 from swarm.errors import SwarmError
 from swarmctl.engineapi.errors import RefusedError, refusal
 from swarmctl.engineapi.handlers import (
+    connections,
     containers,
     disk_usage,
     events,
@@ -60,8 +61,8 @@ ROUTES: Final[dict[tuple[str, str], Handler]] = {
     ("POST", "/networks/create"): networks.create,
     ("POST", "/networks/prune"): networks.prune,
     ("DELETE", "/networks/{name}"): networks.remove,
-    ("POST", "/networks/{name}/connect"): networks.attach,
-    ("POST", "/networks/{name}/disconnect"): networks.attach,
+    ("POST", "/networks/{name}/connect"): connections.connect,
+    ("POST", "/networks/{name}/disconnect"): connections.disconnect,
     ("GET", "/containers/json"): containers.describe,
     ("GET", "/containers/{name}/json"): containers.describe,
     ("GET", "/containers/{name}/stats"): stats.stats,
@@ -173,7 +174,10 @@ class Dispatcher:
         if version > VERSION:
             await self._engine.gap(version)  # raises if the engine does not support this version
         handler, name = route
-        call = Call(
+        await exchange.send(await handler(self._call(exchange, version, path, name)))
+
+    def _call(self, exchange: Exchange, version: Version, path: str, name: str = "") -> Call:
+        return Call(
             exchange=exchange,
             path=path,
             name=name,
@@ -181,12 +185,13 @@ class Dispatcher:
             daemon=self._daemon,
             engine=self._engine,
         )
-        await exchange.send(await handler(call))
 
     async def _forward_to_engine(self, exchange: Exchange, version: Version, path: str) -> None:
         head = exchange.head
         gap = await self._engine.gap(version)
         query = translate_query(gap, head.method, path, head.query)
+        if (head.method, path) == ("POST", "/build"):
+            query = await containers.build_query(self._call(exchange, version, path), query)
         _, encoded_path = split(head.path)
         head = head._replace(path=f"/v{text(gap.engine)}{encoded_path}", query=query)
         await proxy.forward(exchange, head, await self._engine.open_socket())

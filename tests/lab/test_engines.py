@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import signal
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+import docker
 import pytest
 from support.docker.engines import Engines, both_orders
 from support.docker.mixed import Mixed
 from support.lab.cluster import PROGRAM
+from support.waiting import eventually
 
 from agent.member.state import RunDirectory, SavedSession
 from swarmctl.lab.engine import IMAGE
@@ -200,13 +204,119 @@ def test_fixed_addresses_from_the_first_and_in_an_added_subnet(hosts: Engines) -
     hosts.await_network("w1", "grown.subnets-2", exists=False)
 
 
-def swarm_docker(hosts: Engines, host: str, *words: str) -> str:
-    """Run the docker command on the daemon's socket, and not on the engine's."""
+def on_swarm_socket(hosts: Engines, host: str, *words: str) -> subprocess.CompletedProcess[str]:
     lab = hosts.cluster.lab
     socket = lab.state.run_dir(host) / "docker.sock"
-    result = lab.run(host, "docker", "-H", f"unix://{socket}", *words, timeout=120)
+    return lab.run(host, "docker", "-H", f"unix://{socket}", *words, timeout=120)
+
+
+def swarm_docker(hosts: Engines, host: str, *words: str) -> str:
+    """Run the docker command on the daemon's socket, and not on the engine's."""
+    result = on_swarm_socket(hosts, host, *words)
     assert result.returncode == 0, result.stderr
     return result.stdout.strip()
+
+
+def endpoints(hosts: Engines, host: str, container: str):
+    shown = swarm_docker(hosts, host, "inspect", "-f", "{{json .NetworkSettings}}", container)
+    return json.loads(shown)["Networks"]
+
+
+def resolves(hosts: Engines, host: str, container: str, name: str, address: str) -> bool:
+    result = hosts.engines[host].attempt("exec", container, "nslookup", "-type=a", f"{name}.")
+    return address in result.stdout.split()
+
+
+@pytest.fixture
+def green(hosts: Engines, blue: str) -> Iterator[str]:
+    """A second network, with both IP versions."""
+    yield hosts.cluster.network("green", "--ipv6", "--subnet=10.62.0.0/24", "--subnet=fd62::/64")
+    hosts.clear()
+    hosts.cluster.remove_network("green")
+
+
+@pytest.mark.long
+def test_a_refused_connect_changes_nothing(hosts: Engines, green: str) -> None:
+    swarm_docker(hosts, "m1", "network", "create", "-d", "overlay", "closed")
+    hosts.await_network("w1", "green")
+    hosts.run("w1", "holder", "--ip", "10.62.0.7", network="green")
+    hosts.run("w1", "app", network="blue")
+    hosts.run("w1", "limited", "--label", "overswarm.outbound=none")
+    taken = "network connect --ip 10.62.0.7 green app"
+    for command, words in {
+        taken: "is in use",
+        "network connect closed app": "not manually attachable",
+        "network connect blue app": "app is already attached to network blue",
+    }.items():
+        assert words in on_swarm_socket(hosts, "w1", *command.split()).stderr
+        assert list(endpoints(hosts, "w1", "app")) == ["blue"]
+    hosts.cluster.remove_network("closed")
+    # On the engine's socket, the daemon undoes it, whichever driver call was refused.
+    engine = hosts.engines["w1"]
+    assert "is in use" in engine.attempt(*taken.split()).stderr
+    assert "cannot limit" in engine.attempt("network", "connect", "blue", "limited").stderr
+    eventually(lambda: list(endpoints(hosts, "w1", "app")), ["blue"])
+    eventually(lambda: list(endpoints(hosts, "w1", "limited")), ["bridge"])
+    assert "10.62.0" not in hosts.docker("w1", "exec", "app", "cat", "/etc/hosts")
+    hosts.docker("w1", "exec", "app", "ping", "-c1", "-W5", hosts.address("m1"))
+    hosts.docker("w1", "restart", "-t0", "app", "limited")
+    swarm_docker(hosts, "w1", "network", "connect", "--ip", "10.62.0.8", green[:10], "app")
+    assert hosts.page("w1", "holder", "10.62.0.8").startswith("hello from")
+
+
+@pytest.mark.long
+def test_new_settings_apply_and_outlast_a_prune(hosts: Engines, green: str) -> None:
+    mac = "02:00:00:00:00:07"
+    named = "driver-opt=com.docker.network.endpoint.ifname=back"
+    script = "cat /sys/class/net/back/address; exec httpd -f -p 8080 -h /www"
+    networks = f"--network green --network name=blue,mac-address={mac},{named}".split()
+    swarm_docker(hosts, "w1", "create", "--name", "app", *networks, IMAGE, "sh", "-c", script)
+    swarm_docker(
+        hosts, "w1", *["network", "connect", "--ip", "10.62.0.9", "--alias", "db", "green", "app"]
+    )
+    refused = on_swarm_socket(
+        hosts, "w1", *["network", "connect", "--ip", "10.99.0.9", "green", "app"]
+    )
+    assert refused.returncode == 1
+    hosts.run("m1", "client", network="green")
+    hosts.docker("w1", "start", "app")
+    assert hosts.page("m1", "client", "db").startswith("hello from")
+    before = endpoints(hosts, "w1", "app")
+    hosts.docker("w1", "stop", "-t0", "app")
+    for _ in range(2):
+        assert {"blue", "green"} <= set(hosts.docker("w1", "network", "prune", "-f").split())
+    hosts.docker("w1", "start", "app")
+    eventually(lambda: resolves(hosts, "m1", "client", "db", "10.62.0.9"), True)
+    assert hosts.page("m1", "client", "db").startswith("hello from")
+    assert hosts.docker("w1", "logs", "app").split() == [mac, mac]
+    after = endpoints(hosts, "w1", "app")
+    for key in ("MacAddress", "DriverOpts", "NetworkID", "Aliases"):
+        assert after["blue"][key] == before["blue"][key]
+    socket = hosts.cluster.lab.state.run_dir("w1") / "docker.sock"
+    with contextlib.closing(docker.APIClient(f"unix://{socket}")) as client:
+        assert "back" in client.stats("app", stream=False, one_shot=True)["networks"]
+
+
+@pytest.mark.release
+def test_a_restarting_container_outlasts_a_prune(hosts: Engines, blue: str) -> None:
+    script = "wget -qO- http://db:8080/ && exec httpd -f -p 8080 -h /www"
+    options = ("-d", "--name", "app", "--restart", "always", "--network", "blue")
+    hosts.docker("w1", "run", *options, IMAGE, "sh", "-c", script)
+    eventually(lambda: "blue" in hosts.docker("w1", "network", "prune", "-f").split(), True)
+    hosts.run("m1", "db", network="blue")
+    assert hosts.page("m1", "db", "app").startswith("hello from")
+
+
+@pytest.mark.long
+def test_a_worker_describes_and_keeps_a_network_that_it_does_not_use(hosts: Engines, blue: str):
+    described = swarm_docker(hosts, "w1", "network", "inspect", "-f", "{{.Attachable}}", blue[:9])
+    assert described == "true"
+    assert "only a manager" in on_swarm_socket(hosts, "w1", "network", "rm", "blue").stderr
+    for host in hosts.engines:
+        swarm_docker(hosts, host, "network", "create", blue[:2])
+        swarm_docker(hosts, host, "network", "rm", blue[:2])
+        names = hosts.docker(host, "network", "ls", "--format", "{{.Name}}").split()
+        assert ("blue" in names, blue[:2] in names) == (True, False)
 
 
 @pytest.mark.release
@@ -240,16 +350,41 @@ def test_traffic_continues_while_agent_and_engine_are_killed(hosts: Engines, blu
     hosts.await_attachments("blue", 1)
 
 
-@pytest.mark.release
-def test_an_engine_that_restarts_its_containers(hosts: Engines, blue: str) -> None:
+@pytest.mark.long
+def test_containers_keep_their_ids_and_links_when_the_engine_restarts(hosts: Engines, blue: str):
+    aliases = [f"--network-alias=site{number}" for number in range(300)]
+    hosts.run("w1", "db", *aliases, network="blue")
+    hosts.docker("m1", "network", "create", "private")
+    hosts.run("m1", "postgres", "--restart", "always", network="private")
     hosts.run("m1", "web", "--restart", "always", network="blue")
-    hosts.run("w1", "client", network="blue")
-    assert hosts.page("w1", "client", "web").startswith("hello from")
+    assert hosts.page("m1", "web", "site299").startswith("hello from")
+    hosts.docker("m1", "network", "connect", "--link", "postgres:db", "private", "web")
+    container_id = hosts.docker("m1", "inspect", "-f", "{{.Id}}", "web")
+
+    def check() -> None:
+        assert hosts.page("w1", "db", container_id[:12]).startswith("hello from")
+        assert hosts.page("m1", "web", "db.blue").startswith("hello from")
+        own = hosts.container_address("m1", "postgres")
+        eventually(lambda: resolves(hosts, "m1", "web", "db", own), True)
+        shown = swarm_docker(hosts, "m1", "network", "inspect", "blue")
+        assert list(json.loads(shown)[0]["Containers"]) == [container_id]
+
+    check()
     hosts.engines["m1"].stop()
     hosts.await_attachments("blue", 1)
     hosts.engines["m1"].start()
-    assert hosts.page("w1", "client", "web").startswith("hello from")
+    check()
     hosts.await_attachments("blue", 2)
+    # 0.9.0 stored a placeholder in this situation.
+    lab = hosts.cluster.lab
+    lab.kill("m1")
+    (saved,) = (lab.state.run_dir("m1") / "attachments").iterdir()
+    saved.write_text(saved.read_text().replace(container_id, "0" * 64))
+    lab.start("m1")
+    eventually(lambda: container_id in saved.read_text(), True)
+    check()
+    hosts.clear()
+    hosts.docker("m1", "network", "rm", "private")
 
 
 @pytest.mark.long

@@ -12,17 +12,18 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import quote, urlencode
 
-from swarm.contract import TASK_LABEL
+from swarm.contract import KEPT_MAC_OPTION, TASK_LABEL
 from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.handlers.connections import drop_swarm_id
 from swarmctl.engineapi.handlers.networks import (
-    drop_swarm_id,
-    names_by_id,
     shown_ids,
 )
 from swarmctl.engineapi.networking.added_subnets import additional_copies, copy_for, hide_copies
+from swarmctl.engineapi.networking.attachments import find_refusal, not_attachable
 from swarmctl.engineapi.networking.known_networks import known_networks
-from swarmctl.engineapi.networking.new_networks import engine_has, wait_for_engine
+from swarmctl.engineapi.networking.new_networks import NETWORK_SECONDS, wait_for_engine
+from swarmctl.engineapi.networking.references import engine_names, resolve_network
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.specs.checks import second_writer_warnings
 from swarmctl.engineapi.transport.responses import Response
@@ -44,12 +45,8 @@ async def create(call: Call) -> Response:
     for endpoint in _endpoints(body).values():
         drop_swarm_id(endpoint)
     names = {name for name in _networks(body) if name not in _MODES and ":" not in name}
-    missing = [name for name in names if not await engine_has(call, name)]
-    if missing:
-        known = await names_by_id(call, missing)
-        _rename_networks(body, known)
-        names_in_engine = [known.get(text, text) for text in missing]
-        await _wait_for_networks(call, names_in_engine, one_off_advice(body))
+    for text in sorted(names):
+        warnings += await _prepare_network(call, body, text)
     for name, endpoint in _endpoints(body).items():
         if (copy := await copy_for(call, name, endpoint)) != name:
             _rename_networks(body, {name: copy})
@@ -79,6 +76,15 @@ async def create(call: Call) -> Response:
     return answer
 
 
+async def build_query(call: Call, query: str) -> str:
+    """Return the query of a build, with the engine's name for its containers' network."""
+    text = call.query.get("networkmode", "")
+    if text in _MODES or not (name := (await engine_names(call, [text])).get(text)):
+        return query
+    others = [part for part in query.split("&") if not part.startswith("networkmode=")]
+    return "&".join([*others, urlencode({"networkmode": name})])
+
+
 async def describe(call: Call) -> Response:
     """List or inspect containers, showing the same network IDs as ``/networks``.
 
@@ -99,8 +105,16 @@ async def describe(call: Call) -> Response:
     shown = await shown_ids(call, (endpoint["NetworkID"] for endpoint in endpoints))
     for endpoint in endpoints:
         endpoint["NetworkID"] = shown.get(endpoint["NetworkID"], endpoint["NetworkID"])
+        _show_kept_mac(endpoint)
     answer.body = json.dumps(document, separators=(",", ":")).encode() + b"\n"
     return answer
+
+
+def _show_kept_mac(endpoint: Json) -> None:
+    """Show the MAC address that our driver gives an endpoint, in place of the driver's option."""
+    if mac := (endpoint.get("DriverOpts") or {}).pop(KEPT_MAC_OPTION, ""):
+        endpoint["DriverOpts"] = endpoint["DriverOpts"] or None
+        endpoint["MacAddress"] = mac if endpoint["EndpointID"] else ""
 
 
 async def _list(call: Call) -> Response:
@@ -110,7 +124,7 @@ async def _list(call: Call) -> Response:
     query = dict(call.query)
     filters = call.filters(None)
     if texts := filters.get("network"):
-        names = await names_by_id(call, texts)
+        names = await engine_names(call, texts)
         filters["network"] = [names.get(text, text) for text in texts]
         filters["network"] += await additional_copies(call, filters["network"])
     wants_tasks = _take_is_task(filters)
@@ -178,25 +192,34 @@ def _rename_networks(body: Json, names: dict[str, str]) -> None:
                 part[key] = {names.get(network, network): value[network] for network in value}
 
 
-async def _wait_for_networks(call: Call, names: list[str], advice: str) -> None:
-    """Wait for the named swarm networks to appear in the engine.
+async def _prepare_network(call: Call, body: Json, text: str) -> list[str]:
+    """Make the engine understand a network reference in a request, and return warnings.
+
+    An unknown network fails only at the start: a 404 here would make clients pull the image.
 
     Raises:
-        RefusedError: only services may use a network. The message ends with any ``advice``.
+        RefusedError: the network is not for this container.
     """
-    known = await known_networks(call, names)
-    if known.outage is not None:
-        return  # During an outage, there is no network to wait for.
-    if known.from_managers:
-        for name in names:
-            network = known.find(name)
-            if network is None:
-                # Let the container fail at start. A 404 here would make clients pull the image.
-                return
-            if not network.spec.attachable:
-                refusal = (
-                    f"Could not attach to network {name}: rpc error: code = PermissionDenied desc ="
-                    f" network {name} not manually attachable"
-                )
-                raise RefusedError(403, f"{refusal}. {advice}" if advice else refusal)
-    await wait_for_engine(call, names)
+    network = await resolve_network(call, text, for_container=True)
+    if network is None:
+        return await _wait_if_unseen(call, text)
+    if not network.is_of_swarm:
+        return []
+    name = network.engine_name()
+    _rename_networks(body, {text: name})
+    if network.in_engine is None and network.stored is not None:
+        if not network.stored.spec.attachable:
+            raise not_attachable(name, one_off_advice(body))
+        await wait_for_engine(call, [name])
+    return []
+
+
+async def _wait_if_unseen(call: Call, text: str) -> list[str]:
+    """Wait for a network that this worker has not heard of, unless the managers rule it out."""
+    known = await known_networks(call, [text])
+    if known.from_managers or known.outage is not None or not (await call.daemon.info()).node_id:
+        return []
+    refusal = await find_refusal(call, text, seconds=NETWORK_SECONDS)
+    if refusal is None:
+        await wait_for_engine(call, [text])
+    return [str(not_attachable(text))] if refusal is not None and refusal.code == 403 else []

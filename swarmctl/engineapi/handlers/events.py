@@ -16,8 +16,9 @@ from swarm.errors import SwarmError, UnavailableError
 from swarm.util.backoff import Backoff
 from swarm.util.durations import SECOND
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.handlers.networks import names_by_id, shown_ids
+from swarmctl.engineapi.handlers.networks import shown_ids
 from swarmctl.engineapi.networking.network_filters import has_labels
+from swarmctl.engineapi.networking.references import engine_names
 from swarmctl.engineapi.parameters import format_filters
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.transport.responses import JSON_TYPE, StreamResponse, Write
@@ -83,7 +84,7 @@ async def _engine_query(call: Call, filters: dict[str, list[str]]) -> dict[str, 
     """Return the event query for the engine, adding names for any swarm network IDs in it."""
     if texts := filters.get("network"):
         with contextlib.suppress(RefusedError):  # the engine's events go on without the swarm
-            names = await names_by_id(call, texts)
+            names = await engine_names(call, texts)
             changed = {**filters, "network": [*texts, *names.values()]}
             return {**call.query, "filters": format_filters(changed)}
     return dict(call.query)

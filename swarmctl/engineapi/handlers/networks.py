@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
@@ -23,8 +21,7 @@ from swarm.reports.overlaps import GATEWAY_BRIDGE
 from swarm.settings.policy import STACK_LABEL, is_policy_label
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.networking import network_filters
-from swarmctl.engineapi.networking.added_subnets import copy_for, copy_with
-from swarmctl.engineapi.networking.known_networks import KnownNetworks, find_network, known_networks
+from swarmctl.engineapi.networking.known_networks import KnownNetworks, known_networks
 from swarmctl.engineapi.networking.local_subnets import (
     CHOOSING,
     choose_ipv6_subnet,
@@ -32,12 +29,11 @@ from swarmctl.engineapi.networking.local_subnets import (
 )
 from swarmctl.engineapi.networking.new_networks import (
     encryption_warnings,
-    engine_has,
     overlap_warnings,
-    wait_for_engine,
     wait_for_nodes,
+    wait_for_removal,
 )
-from swarmctl.engineapi.parameters import set_key
+from swarmctl.engineapi.networking.references import ResolvedNetwork, resolve_network, swarm_id
 from swarmctl.engineapi.request import Call, labels_of, warn_of_other_keys
 from swarmctl.engineapi.specs.objects import (
     is_node_local,
@@ -46,11 +42,10 @@ from swarmctl.engineapi.specs.objects import (
     services_json,
 )
 from swarmctl.engineapi.transport.responses import Response, answer
-from swarmctl.engineapi.versions import check_connect, translate_network
+from swarmctl.engineapi.versions import translate_network
 from swarmctl.warnings.spec_warnings import network_warnings
 
 _STATUS_SINCE: Final = (1, 52)
-_SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
 _PREDEFINED_NAMES: Final = [network.spec.annotations.name for network in PREDEFINED]
 _CREATE_KEYS: Final = (
     "name",
@@ -121,22 +116,19 @@ async def inspect(call: Call) -> Response:
         known = KnownNetworks(networks=[])
     else:
         known = await known_networks(call, [call.name])
-    network = known.find(call.name)
-    if network is None:
-        if known.outage is not None and await _engine_network(call, call.name) is None:
-            # Compose creates a missing network only after this status.
-            text = f"network {call.name} not found on this node; the managers did not answer"
-            raise RefusedError(404, f"{text}: {known.outage}")
-        answered = await _ask_engine(call)
-        local = json.loads(answered.body or b"{}") if answered.status == 200 else {}
-        if local.get("Driver") != ENGINE_DRIVER:
-            return answered
-        if scope == "local":
-            raise not_found("network", call.name)
-        known = await known_networks(call, [swarm_id(local)])
-        network = known.find(swarm_id(local))
-        if network is None:  # a worker knows a network of the swarm only while it is in use there
-            return answer({**local, "Id": swarm_id(local), "Scope": "swarm", "Driver": "overlay"})
+    found = await resolve_network(call, call.name, known)
+    if found is None and known.outage is not None:
+        # Compose creates a missing network only after this status.
+        text = f"network {call.name} not found on this node; the managers did not answer"
+        raise RefusedError(404, f"{text}: {known.outage}")
+    if found is None or _is_left_to_engine(found, known):
+        return await _ask_engine_about(call, found)
+    network = found.stored
+    if scope == "local" or (network is None and known.from_managers):
+        raise not_found("network", call.name)
+    if network is None:  # The daemon is away, or has not heard from the managers yet.
+        shown = {"Id": found.id, "Scope": "swarm", "Driver": "overlay"}
+        return answer({**(await _engine_network(call, found.engine_name()) or {}), **shown})
     if is_node_local(network):
         return answer({**network_json(network), **await _local_part(call, network)})
     endpoints = local_pb2.ListEndpointsResponse()
@@ -201,8 +193,8 @@ async def create(call: Call) -> Response:
         ):
             raise RefusedError(400, "only overlay networks can have a policy: use --driver overlay")
         translate_network(await call.gap(), body)
-        if isinstance(name := values.get("name"), str) and await _is_swarm_name(call, name):
-            raise _name_is_taken(name)
+        if isinstance(name := values.get("name"), str):
+            await _check_local_name(call, name)
         if not has_automatic_ipv6(body):
             return await _ask_engine(call, body)
         async with CHOOSING:
@@ -237,11 +229,18 @@ async def create(call: Call) -> Response:
     return answer({"Id": created.network.id, "Warning": "; ".join(warnings)}, status=201)
 
 
-async def _is_swarm_name(call: Call, name: str) -> bool:
-    with contextlib.suppress(RefusedError):  # the engine's own networks work without the daemon
-        similar = (await known_networks(call, [name])).networks
-        return any(network.spec.annotations.name == name for network in similar)
-    return False
+async def _check_local_name(call: Call, name: str) -> None:
+    """Refuse the name of a swarm network, and wait until that of a removed one is free."""
+    try:
+        known = await known_networks(call, [name])
+    except RefusedError:
+        return  # The engine's own networks work without the daemon.
+    if any(network.spec.annotations.name == name for network in known.networks):
+        raise _name_is_taken(name)
+    if known.from_managers and name and name.isascii():
+        other = await _engine_network(call, name)
+        if other and other.get("Name") == name and other["Driver"] == ENGINE_DRIVER:
+            await wait_for_removal(call, name)
 
 
 def _name_is_taken(name: object) -> RefusedError:
@@ -290,47 +289,28 @@ async def prune(call: Call) -> Response:
 
 async def remove(call: Call) -> Response:
     known = await known_networks(call, [call.name])
-    network = known.find(call.name)
-    if network is None and known.outage is not None:
-        local = await _engine_network(call, call.name)
-        if local is None or local["Driver"] == ENGINE_DRIVER:  # It may be a swarm network.
-            known = await known_networks(call, [call.name], is_required=True)
-            network = known.find(call.name)
-    if network is None:
-        return await _ask_engine(call)
-    request = control_pb2.RemoveNetworkRequest(network_id=network.id)
-    await call.daemon.control.RemoveNetwork(request)
+    found = await resolve_network(call, call.name, known)
+    if known.outage is not None and (found is None or found.is_of_swarm):
+        known = await known_networks(call, [call.name], is_required=True)
+        found = await resolve_network(call, call.name, known)
+    if found is None or found.stored is None or _is_left_to_engine(found, known):
+        return await _ask_engine_about(call, found)
+    if not known.from_managers and found.stored not in known.networks:
+        raise RefusedError(404, f"network {call.name} not found: only a manager can remove it")
+    await call.daemon.control.RemoveNetwork(control_pb2.RemoveNetworkRequest(network_id=found.id))
     return answer(status=204)
 
 
-async def attach(call: Call) -> Response:
-    """Connect or disconnect a container, passing a swarm network to the engine by name."""
-    network = (await known_networks(call, [call.name])).find(call.name)
-    body = await call.body()
-    check_connect(await call.gap(), body)
-    drop_swarm_id(fields(body).get("endpointconfig"))
-    action = call.path.rstrip("/").rpartition("/")[2]
-    name = call.name
-    if network is not None:
-        name = network.spec.annotations.name
-        if action == "connect" and network.spec.attachable and call.engine.find():
-            await wait_for_engine(call, [name])
-    elif call.engine.find() and not await engine_has(call, name):
-        # A worker's daemon lists only the networks in use, but its engine has all attachable ones.
-        name = (await names_by_id(call, [name])).get(name, name)
-    if call.engine.find():
-        request = fields(body)
-        current = await copy_with(call, name, str(request.get("container")))
-        is_new = action == "connect" and current == name
-        name = await copy_for(call, name, request.get("endpointconfig")) if is_new else current
-    call = replace(call, path=f"/networks/{name}/{action}")
-    return await _ask_engine(call, body)
+def _is_left_to_engine(found: ResolvedNetwork, known: KnownNetworks) -> bool:
+    """Return whether a network is listed as the engine's, as node-local ones are on a worker."""
+    return not found.is_overlay and (found.stored is None or not known.from_managers)
 
 
-def drop_swarm_id(endpoint: object) -> None:
-    """Clear a swarm network ID in endpoint settings, so that the engine uses the name instead."""
-    if isinstance(endpoint, dict) and _SWARM_ID.fullmatch(str(fields(endpoint).get("networkid"))):
-        set_key(endpoint, "NetworkID", "")
+async def _ask_engine_about(call: Call, found: ResolvedNetwork | None) -> Response:
+    if found is not None and found.in_engine and found.name != call.name:
+        # For the engine, the ID of a copy could make the prefix ambiguous.
+        call = replace(call, path=f"/networks/{found.in_engine['Id']}")
+    return await _ask_engine(call)
 
 
 async def _service_networks(call: Call, texts: Collection[str]) -> list[objects_pb2.Network]:
@@ -348,26 +328,23 @@ async def _service_networks(call: Call, texts: Collection[str]) -> list[objects_
 async def resolve_targets(call: Call, configs: Sequence[types_pb2.NetworkAttachmentConfig]) -> None:
     """Resolve the network references in a service spec to swarm network IDs, in place."""
     networks = await _service_networks(call, {config.target for config in configs})
+    known = KnownNetworks(networks=networks, from_managers=True)
     for config in configs:
-        network = find_network(networks, config.target)
-        if network is None and (local := await _engine_network(call, config.target)):
-            # Clients know "host" and "bridge" by the engine's ids.
-            network = find_network(await _service_networks(call, [local["Name"]]), local["Name"])
-            if network is None and local["Driver"] != ENGINE_DRIVER:
-                raise RefusedError(
-                    403,
-                    f"The network {local['Name']} cannot be used with services. Only networks"
-                    " scoped to the swarm can be used, such as those created with the overlay"
-                    " driver.",
-                )
-        if network is None:
+        found = await resolve_network(call, config.target, known)
+        if found is not None and not found.is_of_swarm:
+            # Clients know "host" and "bridge" by the engine's IDs.
+            named = replace(known, networks=await _service_networks(call, [found.name]))
+            found = await resolve_network(call, found.name, named)
+        if found is not None and not found.is_of_swarm:
+            raise RefusedError(
+                403,
+                f"The network {found.name} cannot be used with services. Only networks"
+                " scoped to the swarm can be used, such as those created with the overlay"
+                " driver.",
+            )
+        if found is None or found.stored is None:
             raise not_found("network", config.target)
-        config.target = network.id
-
-
-def swarm_id(network: Json) -> str:
-    """Extract the swarm's network ID from the engine's JSON for a network."""
-    return str((network["IPAM"]["Options"] or {}).get("network") or network["Id"])
+        config.target = found.id
 
 
 async def shown_ids(call: Call, ids: Iterable[str]) -> Mapping[str, str]:
@@ -383,21 +360,6 @@ async def shown_ids(call: Call, ids: Iterable[str]) -> Mapping[str, str]:
             shown[network["Id"]] = swarm_id(network) if is_overlay else network["Id"]
         engine.network_ids = shown
     return engine.network_ids
-
-
-async def names_by_id(call: Call, texts: list[str]) -> dict[str, str]:
-    """Map each unambiguous swarm network ID or ID prefix in ``texts`` to the network's name."""
-    filters = json.dumps({"driver": [ENGINE_DRIVER]})
-    engine_networks = await call.engine.get("/networks", filters=filters) or ()
-    names = {swarm_id(network): network["Name"] for network in engine_networks}
-    for network in (await known_networks(call, texts)).networks:
-        names[network.id] = network.spec.annotations.name
-    resolved = {}
-    for text in texts:
-        matches = {name for network_id, name in names.items() if network_id.startswith(text)}
-        if len(matches) == 1 and text not in names.values():  # names take precedence over IDs
-            resolved[text] = matches.pop()
-    return resolved
 
 
 async def _ask_engine(call: Call, body: Json | None = None) -> Response:

@@ -179,7 +179,7 @@ async def list_tasks(call: Call) -> Response:
     )
     tasks = await _tasks_of(call, filters.get("service", []), filters.get("node", []), wanted)
     await add_stack_problems(call, filters.get("label", ()), tasks)
-    shown = map(_with_completion, tasks)
+    shown = map(_as_on_docker, tasks)
     return answer_list(
         to_text(task) for task in shown if not states or task.desired_state in states
     )
@@ -189,11 +189,14 @@ async def inspect_task(call: Call) -> Response:
     task = await call.daemon.tasks.find(call.name)
     listed = await call.daemon.tasks.list(id_prefixes=[task.id], as_docker=True)
     shown = next((other for other in listed if other.id == task.id), task)
-    return answer(to_json(_with_completion(shown)))
+    return answer(to_json(_as_on_docker(shown)))
 
 
-def _with_completion(task: objects_pb2.Task) -> objects_pb2.Task:
-    """Report a job task's desired state as ``complete``, as Docker's managers do."""
+def _as_on_docker(task: objects_pb2.Task) -> objects_pb2.Task:
+    """Report a job task's desired state as ``complete``, and an attachment's real container."""
+    if task.spec.HasField("attachment"):  # Docker asks for addresses before it names the container.
+        reported = task.status.container.container_id
+        task.spec.attachment.container_id = reported or task.spec.attachment.container_id
     if task.HasField("job_iteration") and task.desired_state == _RUNNING:
         task.desired_state = _COMPLETE
     return task

@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from swarm.docker.client import EngineError
 from swarm.docker.convert import Json
+from swarm.docker.interface_names import NAME_OPTION, temporary_prefix
 from swarm.docker.process import answering_process
 from swarm.errors import HostError
 from swarmctl.engineapi.request import Call
@@ -79,6 +80,7 @@ class _Container:
         self.path = f"/containers/{quote(call.name, safe='')}"
         self._engine = call.engine
         self._pid = self._engine_pid = 0
+        self._chosen_names: dict[str, str] = {}  # by the prefix of the name that the engine knows
 
     async def inspect(self) -> Response:
         """Look up the container's process, and return the engine's response."""
@@ -87,6 +89,7 @@ class _Container:
             container = json.loads(body)
             self.path = f"/containers/{container['Id']}"
             self._pid = container["State"]["Pid"]
+            self._chosen_names = _chosen_names(container)
             if socket := self._engine.find():
                 with contextlib.suppress(OSError, HostError):
                     self._engine_pid = await asyncio.to_thread(
@@ -106,10 +109,22 @@ class _Container:
         ours = _ADDED_OR_ATTACHED if (await self._engine.facts()).is_docker else _ADDED
         listed = sample.get("networks") or {}
         missing = [name for name in counters if ours.fullmatch(name) and name not in listed]
-        if not missing:
+        shown = {}
+        for name, values in listed.items():
+            chosen = self._chosen_names.get(name.rstrip("0123456789"), name)
+            shown[name if name in counters else chosen] = values
+        if not missing and shown == listed:
             return line
-        sample["networks"] = listed | {name: counters[name] for name in missing}
+        sample["networks"] = shown | {name: counters[name] for name in missing}
         return json.dumps(sample, separators=(",", ":")).encode() + b"\n"
+
+
+def _chosen_names(container: Json) -> dict[str, str]:
+    names = {}
+    for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
+        if name := (endpoint.get("DriverOpts") or {}).get(NAME_OPTION):
+            names[temporary_prefix(endpoint["EndpointID"])] = name
+    return names
 
 
 def _read_counters(engine_pid: int, pid: int) -> dict[str, Json] | None:

@@ -11,13 +11,13 @@ import json
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_address, ip_network
 from typing import Final
-from urllib.parse import quote
 
 from swarm.docker.convert import Json, fields
 from swarm.docker.network_copies import ENGINE_DRIVER, original_name
 from swarm.util.ip import IPAddress
 from swarmctl.engineapi.networking.known_networks import known_networks
 from swarmctl.engineapi.networking.new_networks import NETWORK_SECONDS
+from swarmctl.engineapi.networking.references import resolve_network
 from swarmctl.engineapi.request import Call
 
 _PAUSE: Final = 0.1
@@ -25,28 +25,19 @@ _PAUSE: Final = 0.1
 
 async def copy_for(call: Call, name: str, endpoint: object) -> str:
     """Return the name of the engine's copy of a network that accepts an endpoint's addresses."""
-    addresses = _fixed_addresses(endpoint)
+    addresses = fixed_addresses(endpoint)
     if not addresses:
         return name
     if found := await _find_copy(call, name, addresses):
         return found
-    network = (await known_networks(call, [name])).find(name)
+    resolved = await resolve_network(call, name, await known_networks(call, [name]))
+    network = resolved.stored if resolved else None
     if network and _covers((config.subnet for config in network.ipam.configs), addresses):
         for _ in range(round(NETWORK_SECONDS / _PAUSE)):  # The agent is about to create it.
             await asyncio.sleep(_PAUSE)
             if found := await _find_copy(call, name, addresses):
                 return found
     return name
-
-
-async def copy_with(call: Call, name: str, container: str) -> str:
-    """Return the name of the copy of a network that a container is on, or else ``name``."""
-    if not await additional_copies(call, [name]):
-        return name
-    path = f"/containers/{quote(container, safe='')}/json"
-    status, _, data = await call.engine.forward("GET", path, None)
-    connected = json.loads(data)["NetworkSettings"]["Networks"] if status == 200 else ()
-    return next((str(copy) for copy in connected if original_name(copy) == name), name)
 
 
 async def additional_copies(call: Call, names: Sequence[str]) -> list[str]:
@@ -87,7 +78,7 @@ async def _find_copy(call: Call, name: str, addresses: Sequence[IPAddress]) -> s
     return ""
 
 
-def _fixed_addresses(endpoint: object) -> list[IPAddress]:
+def fixed_addresses(endpoint: object) -> list[IPAddress]:
     config = fields(fields(endpoint, "an endpoint").get("ipamconfig"), "IPAMConfig")
     texts = filter(None, (config.get("ipv4address"), config.get("ipv6address")))
     try:

@@ -6,14 +6,13 @@ quorum or a daemon. Source: dockerd ignores the cluster's errors in such request
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import PREDEFINED_LABEL
 from swarm.settings.policy import STACK_LABEL
-from swarm.util.lookup import lookup
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 
@@ -25,15 +24,14 @@ class KnownNetworks:
     Attributes:
         from_managers: whether the managers have listed them. Otherwise, they are only those in use
             on this node.
+        attachable: the attachable networks, used or not, if the managers have listed none.
         outage: why the daemon has not answered, or the managers if this node is one of them.
     """
 
     networks: list[objects_pb2.Network]
+    attachable: Sequence[objects_pb2.Network] = ()
     from_managers: bool = False
     outage: RefusedError | None = None
-
-    def find(self, text: str) -> objects_pb2.Network | None:
-        return find_network(self.networks, text)
 
 
 async def known_networks(
@@ -70,14 +68,7 @@ async def known_networks(
             return KnownNetworks(networks=_without_predefined(stored), from_managers=True)
     answer = await call.daemon.local.ListLocalNetworks(local_pb2.ListLocalNetworksRequest())
     in_use = _without_predefined(local.network for local in answer.networks)
-    return KnownNetworks(networks=in_use, outage=outage)
-
-
-def find_network(networks: list[objects_pb2.Network], text: str) -> objects_pb2.Network | None:
-    """Look up a network by ID, name or ID prefix, in that order."""
-    return lookup(
-        "network", text, networks, lambda network: (network.id, network.spec.annotations.name)
-    )
+    return KnownNetworks(networks=in_use, attachable=answer.attachable, outage=outage)
 
 
 def _without_predefined(networks: Iterable[objects_pb2.Network]) -> list[objects_pb2.Network]:

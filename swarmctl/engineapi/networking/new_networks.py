@@ -84,3 +84,11 @@ async def wait_for_engine(call: Call, names: Iterable[str]) -> None:
         # Poll: the engine has no event for this.
         while not await engine_has(call, name) and clock() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(_PAUSE)
+
+
+async def wait_for_removal(call: Call, name: str) -> None:
+    """Wait a few seconds for the copy of a removed network to leave this host's engine."""
+    for _ in range(round(NETWORK_SECONDS / _PAUSE)):
+        if not await engine_has(call, name):
+            return
+        await asyncio.sleep(_PAUSE)

@@ -73,7 +73,7 @@ def services_json(
     """Return the ``Services`` field of ``docker network inspect --verbose``.
 
     It groups the endpoints of all hosts by service, with standalone containers under the empty
-    name. On a worker, ``services`` is empty, so no virtual IPs are shown.
+    name. On a worker, ``services`` is empty, so no ports are shown.
     """
     rows = [
         (
@@ -100,8 +100,9 @@ def services_json(
         )
     result: Json = {}
     for service_name, name, endpoint_id, address, host in sorted(rows):
+        vip = endpoints.virtual_ips.get(service_name, "")
         entry = result.setdefault(
-            service_name, {"VIP": "", "Ports": [], "LocalLBIndex": 0, "Tasks": []}
+            service_name, {"VIP": vip, "Ports": [], "LocalLBIndex": 0, "Tasks": []}
         )
         entry["Tasks"].append(
             {
@@ -219,9 +220,12 @@ def _subnet_json(config: Any) -> Json:
 
 
 def _containers_json(endpoints: local_pb2.ListEndpointsResponse) -> Json:
-    """Return the containers of this host on a network, by container id."""
+    """Return the containers of this host on a network, by container ID.
+
+    As in dockerd, an endpoint whose container is not known yet has the key ``ep-ID``.
+    """
     return {
-        endpoint.container_id: {
+        endpoint.container_id or f"ep-{endpoint.endpoint_id}": {
             "Name": endpoint.container_name,
             "EndpointID": endpoint.endpoint_id,
             "MacAddress": endpoint.mac,

@@ -67,7 +67,8 @@ class OldEngine:
             case "/networks":
                 self.network_lists += 1
                 ours = {"Id": THEIRS, "Driver": "overswarm", "IPAM": {"Options": {"network": OURS}}}
-                return web.json_response([ours, {"Id": "other", "Driver": "bridge"}])
+                other = {"Id": "other", "Name": "own", "Driver": "bridge"}
+                return web.json_response([{**ours, "Name": "blue"}, other])
             case "/volumes" | "/system/df":
                 return web.json_response({"Volumes": VOLUMES})
             case "/events":

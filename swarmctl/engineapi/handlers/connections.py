@@ -1,0 +1,137 @@
+"""Handlers that connect a container to a network, and disconnect it.
+
+To the engine, the swarm's networks are local ones. These handlers add what dockerd does only for
+networks of swarm scope. Source: moby ``daemon/container_operations.go``.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from typing import Final
+from urllib.parse import quote
+
+from swarm.docker.convert import Json, fields
+from swarm.docker.network_copies import original_name
+from swarmctl.engineapi.errors import RefusedError, not_found
+from swarmctl.engineapi.networking.added_subnets import copy_for, fixed_addresses
+from swarmctl.engineapi.networking.attachments import find_refusal, not_attachable
+from swarmctl.engineapi.networking.known_networks import known_networks
+from swarmctl.engineapi.networking.new_networks import NETWORK_SECONDS, wait_for_engine
+from swarmctl.engineapi.networking.references import ResolvedNetwork, resolve_network
+from swarmctl.engineapi.parameters import set_key
+from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.transport.responses import Response
+from swarmctl.engineapi.versions import check_connect
+
+_SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
+
+
+async def connect(call: Call) -> Response:
+    body = await call.body()
+    check_connect(await call.gap(), body)
+    endpoint = fields(body).get("endpointconfig")
+    drop_swarm_id(endpoint)
+    network = await _swarm_network(call)
+    if network is None:
+        return await _connect_to_other(call, body)
+    name = network.engine_name()
+    if network.in_engine is None and network.stored and network.stored.spec.attachable:
+        await wait_for_engine(call, [name])
+    name = await copy_for(call, name, endpoint)
+    container = await _inspect(call, body)
+    if container is None or not (await call.engine.facts()).is_docker:
+        return await _send(call, name, "connect", body)
+    current = _current_copy(container, network)
+    if container["State"]["Running"]:
+        await _check_running(call, container, network, endpoint)
+        return await _send(call, name, "connect", body)
+    # If the container has this network already, the engine checks the settings but drops them.
+    response = await _send(call, name, "connect", body)
+    if current is None or response.status != 200:
+        return response
+    response = await _send(call, current, "disconnect", {"Container": container["Id"]})
+    if current != name or response.status != 200:
+        return response
+    return await _send(call, name, "connect", body)
+
+
+async def disconnect(call: Call) -> Response:
+    body = await call.body()
+    network = await _swarm_network(call)
+    if network is None:
+        return await call.ask_engine(body)
+    name = network.engine_name()
+    if container := await _inspect(call, body):
+        name = _current_copy(container, network) or name
+    return await _send(call, name, "disconnect", body)
+
+
+def drop_swarm_id(endpoint: object) -> None:
+    """Clear a swarm network ID in endpoint settings, so that the engine uses the name instead."""
+    if isinstance(endpoint, dict) and _SWARM_ID.fullmatch(str(fields(endpoint).get("networkid"))):
+        set_key(endpoint, "NetworkID", "")
+
+
+async def _swarm_network(call: Call) -> ResolvedNetwork | None:
+    """Return the network in a request's path, if it is one of the swarm's."""
+    known = await known_networks(call, [call.name])
+    if call.engine.find() is None:
+        raise not_found("network", call.name)
+    network = await resolve_network(call, call.name, known, for_container=True)
+    return network if network is not None and network.is_of_swarm else None
+
+
+async def _connect_to_other(call: Call, body: Json) -> Response:
+    response = await call.ask_engine(body)
+    if response.status == 404 and await _inspect(call, body):
+        # A worker knows a network that is not attachable only while it has tasks there.
+        refusal = await find_refusal(call, call.name, seconds=NETWORK_SECONDS)
+        if refusal is not None and refusal.code == 403:
+            raise not_attachable(call.name)
+    return response
+
+
+async def _check_running(
+    call: Call, container: Json, network: ResolvedNetwork, endpoint: object
+) -> None:
+    """Refuse a connection before the engine, which would keep the network in the container."""
+    name = container["Name"].removeprefix("/")
+    if container["State"]["Restarting"]:
+        raise RefusedError(409, f"container {name} is restarting: wait until it runs, or stop it")
+    current = _current_copy(container, network)
+    if current is not None and container["NetworkSettings"]["Networks"][current]["EndpointID"]:
+        raise RefusedError(
+            409,
+            f"{name} is already attached to network {network.name}:"
+            f" endpoint with name {name} already exists in network {network.name}",
+        )
+    if not network.is_overlay:
+        return
+    if network.stored is None:
+        return  # The daemon is away. The engine waits for it, and it undoes a refusal.
+    if not network.stored.spec.attachable:
+        raise not_attachable(network.name)
+    if refusal := await find_refusal(call, network.id, map(str, fixed_addresses(endpoint))):
+        # Clients take 409 to mean that the container is connected already.
+        code = 500 if refusal.code == 409 else refusal.code
+        raise RefusedError(code, f"Could not attach to network {network.name}: {refusal}")
+
+
+def _current_copy(container: Json, network: ResolvedNetwork) -> str | None:
+    """Return the name under which a container lists a network, if it does."""
+    for name in (container.get("NetworkSettings") or {}).get("Networks") or ():
+        if network.name in {name, original_name(name)}:
+            return str(name)
+    return None
+
+
+async def _inspect(call: Call, body: Json) -> Json | None:
+    path = f"/containers/{quote(str(fields(body).get('container')), safe='', errors='replace')}"
+    status, _, data = await call.engine.forward("GET", f"{path}/json", None, patient=True)
+    return json.loads(data) if status == 200 else None
+
+
+async def _send(call: Call, network: str, action: str, body: Json) -> Response:
+    return await replace(call, path=f"/networks/{network}/{action}").ask_engine(body)
