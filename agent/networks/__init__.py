@@ -27,6 +27,8 @@ table. ``absent_peers`` decides how long they outlast their node.
 
 ``lans`` shares the names on macvlan and ipvlan networks, which the engine connects by itself.
 
+``index`` finds the endpoints of a container or a task.
+
 ``ingress`` keeps the node on the ingress network. ``records`` converts an endpoint into
 gossip records, and ``operations`` shields changes from a client's disconnection. ``routes`` chooses
 the holders of floating addresses and gateway prefixes. ``route_updater`` watches the containers'

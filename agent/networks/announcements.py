@@ -1,8 +1,8 @@
 """Keeps this node's gossip entries equal to those that follow from its state.
 
 Nothing publishes or withdraws a single entry. After a change, the caller passes all entries that a
-network should have, and the difference goes to gossip. So the result does not depend on the order
-of the changes, or on when gossip starts.
+network or an endpoint should have, and the difference goes to gossip. So the result does not depend
+on the order of the changes, or on when gossip starts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Announcements:
 
     def __init__(self) -> None:
         self._gossip: Gossip | None = None
-        self._wanted: dict[str, Entries] = {}
+        self._wanted: dict[str, dict[tuple[str, str], bytes]] = {}
 
     def set_gossip(self, gossip: Gossip | None) -> None:
         """Switch to a new gossip instance, which has no entries yet. None means stopped."""
@@ -33,7 +33,15 @@ class Announcements:
     def set_entries(self, network_id: str, entries: Entries) -> None:
         """Join a network if necessary, and make ``entries`` this node's only ones on it."""
         self._apply(network_id, self._wanted.get(network_id), entries)
-        self._wanted[network_id] = entries
+        self._wanted[network_id] = dict(entries)
+
+    def replace_entries(self, network_id: str, before: Entries, after: Entries) -> None:
+        """Replace some of the entries on a network that this node has joined."""
+        self._apply(network_id, before, after)
+        wanted = self._wanted[network_id]
+        for entry in before:
+            del wanted[entry]
+        wanted.update(after)
 
     def leave(self, network_id: str) -> None:
         """Withdraw all entries on a network, and leave it."""

@@ -51,8 +51,8 @@ class ManagerEvents:
         If its endpoint is still connected, allocate its addresses again.
         """
         self._allocations.task_removed(task_id)
-        for attachment in self._local.attachments():
-            if attachment.attachment_id == task_id and attachment.service is None:
+        for attachment in self._local.index.by_task[task_id]:
+            if attachment.service is None:
                 self._operations.start(self._reallocate(attachment.endpoint_id))
 
     def assignments_complete(self) -> None:

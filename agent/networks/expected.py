@@ -57,24 +57,31 @@ class ExpectedEndpoints:
 
     def __init__(self) -> None:
         self._containers: dict[str, Sequence[TaskEndpoint]] = {}
+        self._by_address: dict[tuple[str, str], list[TaskEndpoint]] = {}
 
     @contextlib.contextmanager
     def expecting(self, container_id: str, endpoints: Sequence[TaskEndpoint]) -> Iterator[None]:
         """Let a container claim its endpoints until the block ends."""
+        claims = [
+            ((endpoint.assigned.network.id, address.partition("/")[0]), endpoint)
+            for endpoint in endpoints
+            for address in endpoint.addresses
+        ]
         self._containers[container_id] = endpoints
+        for key, endpoint in claims:
+            self._by_address.setdefault(key, []).append(endpoint)
         try:
             yield
         finally:
+            for key, endpoint in claims:
+                self._by_address[key].remove(endpoint)
+                if not self._by_address[key]:
+                    del self._by_address[key]
             del self._containers[container_id]
 
     def of_container(self, container_id: str) -> Sequence[TaskEndpoint]:
         return self._containers.get(container_id, ())
 
     def with_address(self, network_id: str, ip: str) -> TaskEndpoint | None:
-        for endpoints in self._containers.values():
-            for endpoint in endpoints:
-                if endpoint.assigned.network.id != network_id:
-                    continue
-                if any(address.partition("/")[0] == ip for address in endpoint.addresses):
-                    return endpoint
-        return None
+        """Return the endpoint with an address. If tasks share it, that is the oldest one's."""
+        return next(iter(self._by_address.get((network_id, ip), ())), None)

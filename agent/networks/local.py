@@ -7,7 +7,6 @@ import ipaddress
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
-from operator import attrgetter
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -24,6 +23,7 @@ from agent.networks.announcements import Announcements
 from agent.networks.attachment import Attachment
 from agent.networks.exchange import EndpointExchange
 from agent.networks.files import NetworkFiles
+from agent.networks.index import AttachmentIndex, oldest_first
 from agent.networks.ingress import Ingress
 from agent.networks.lans import Lans
 from agent.networks.network import LocalNetwork, overlay_network
@@ -52,6 +52,7 @@ class LocalNetworks:
 
     Attributes:
         by_id: the overlay networks.
+        index: their endpoints on this node.
         lans: the macvlan and ipvlan networks.
         restored: set once the endpoints of an earlier agent have been taken over.
         may_announce: set once their tasks have been reviewed. Gossip must not start earlier.
@@ -77,6 +78,7 @@ class LocalNetworks:
         self.files = files
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.by_id: dict[str, LocalNetwork] = {}
+        self.index = AttachmentIndex()
         self.restored = asyncio.Event()
         self.may_announce = asyncio.Event()
         self._announcements = Announcements()
@@ -142,6 +144,12 @@ class LocalNetworks:
             entries = {**own.current(), **self.ingress.entries(network_id)}
             self._announcements.set_entries(network_id, entries)
 
+    def _publish_change(self, network_id: str, endpoint_id: str | None) -> None:
+        """Like :meth:`_publish`, if only one endpoint or this node's claims have changed."""
+        own = self._own_entries.get(network_id)
+        if own is not None and self.exchange.gossip is not None:
+            self._announcements.replace_entries(network_id, *own.update(endpoint_id))
+
     def entry_changed(self, change: TableChange) -> None:
         """Apply a changed gossip entry."""
         self.exchange.entry_changed(change)
@@ -200,7 +208,8 @@ class LocalNetworks:
             vtep=self.vtep,
             cache=self.files.gossip_cache(network.id, asyncio.get_running_loop().call_soon),
             routes_changed=self._routes.updates.set,
-            own_changed=partial(self._publish, network.id),
+            own_changed=partial(self._publish_change, network.id),
+            index=self.index,
         )
         self._own_entries[local.id] = OwnEntries(local, self.vtep, self._dataplane)
         self._names.set_network(local.id, local.name, ingress=network.spec.ingress)
@@ -347,15 +356,12 @@ class LocalNetworks:
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:
         """Return the endpoints on this node, or those of one container, oldest first."""
-        attachments = [own for local in self.by_id.values() for own in local.attachments.values()]
-        selected = [own for own in attachments if container_id in {None, own.container_id}]
-        return sorted(selected, key=attrgetter("order"))
+        if container_id is None:
+            return oldest_first(self.index.by_id.values())
+        return self.index.by_container[container_id]
 
     def attachment(self, endpoint_id: str) -> Attachment | None:
-        for network in self.by_id.values():
-            if endpoint_id in network.attachments:
-                return network.attachments[endpoint_id]
-        return None
+        return self.index.by_id.get(endpoint_id)
 
     def in_use(self) -> list[LocalNetwork]:
         return list(self.by_id.values())

@@ -22,6 +22,7 @@ from agent.gossip.records import (
 )
 from agent.networks.attachment import Attachment, Exposure
 from agent.networks.files import CachedEntry, GossipCache
+from agent.networks.index import AttachmentIndex
 from agent.networks.records import addresses_by_key, endpoint_records, member_of
 from agent.networks.routes import CLAIM_TABLE, Claim, Routes, decode_claim_untrusted
 from swarm.contract import ENCRYPTED_OPTION, MTU_OPTION, VNI_OPTION
@@ -46,7 +47,8 @@ class LocalNetwork:
     """An overlay network that this node takes part in.
 
     It writes its own endpoints and the gossip entries of other nodes into the endpoint table. It
-    calls ``own_changed`` whenever this node's gossip entries may have to change.
+    calls ``own_changed`` whenever this node's gossip entries may have to change, with the ID of the
+    endpoint concerned, or None if only a claim has changed. It keeps its endpoints in ``index``.
 
     Attributes:
         network: the network object from the managers.
@@ -66,7 +68,8 @@ class LocalNetwork:
         vtep: IPAddress,
         cache: GossipCache,
         routes_changed: Callable[[], None] = lambda: None,
-        own_changed: Callable[[], None] = lambda: None,
+        own_changed: Callable[[str | None], None] = lambda _: None,
+        index: AttachmentIndex | None = None,
     ) -> None:
         self.network = network
         self.overlay = overlay_network(network, vtep.version)
@@ -79,6 +82,7 @@ class LocalNetwork:
         self.awaited = 0
         self._vtep = vtep
         self._own_changed = own_changed
+        self._index = index or AttachmentIndex()
         self._exposures: dict[str, Exposure] = {}
         self._withdrawn: set[str] = set()
 
@@ -190,6 +194,7 @@ class LocalNetwork:
     def put(self, attachment: Attachment) -> None:
         """Add or replace an endpoint. A new one is not announced before :meth:`expose`."""
         self.attachments[attachment.endpoint_id] = attachment
+        self._index.put(attachment)
         self.endpoints.put_local(attachment.ips, member_of(attachment))
         self._derive(attachment)
 
@@ -198,6 +203,7 @@ class LocalNetwork:
         self._exposures.pop(attachment.endpoint_id, None)
         self._withdrawn.discard(attachment.endpoint_id)
         self.attachments.pop(attachment.endpoint_id, None)
+        self._index.remove(attachment.endpoint_id)
         self.endpoints.put_local(attachment.ips, None)
 
     def exposure(self, endpoint_id: str) -> Exposure:
@@ -224,6 +230,10 @@ class LocalNetwork:
     def is_withdrawn(self, endpoint_id: str) -> bool:
         return endpoint_id in self._withdrawn or endpoint_id not in self.attachments
 
+    def withdrawn(self) -> list[Attachment]:
+        """Return the endpoints that are no longer announced, but not yet removed."""
+        return self._index.select(self._withdrawn)
+
     def _derive(self, attachment: Attachment) -> None:
         """Make the endpoint table and gossip follow an endpoint's state."""
         exposure = self.exposure(attachment.endpoint_id)
@@ -238,7 +248,7 @@ class LocalNetwork:
                 self.endpoints.remove(key, local=True)
         if not is_connected:
             self.routes.remove_local(attachment)
-        self._own_changed()
+        self._own_changed(attachment.endpoint_id)
 
     def save_claim(self, key: str, claim: Claim | None) -> None:
         """Persist this node's claim to a floating address, or delete it if ``claim`` is None."""
@@ -246,7 +256,7 @@ class LocalNetwork:
             self.cache.remove(OWN_CLAIMS, key)
         else:
             self.cache.put(OWN_CLAIMS, key, CachedEntry(claim.encode(), ""))
-        self._own_changed()
+        self._own_changed(None)
 
     # -- gossip entries of other nodes ---------------------------------------------------------
 

@@ -276,10 +276,9 @@ class Networks:
         if network is None:
             return []
         holders = []
-        for other in network.attachments.values():
-            is_leaving = network.is_withdrawn(other.endpoint_id)
+        for other in network.withdrawn():
             is_other = other.container_id != container_id
-            if is_leaving and is_other and set(other.addresses) & set(assigned.addresses):
+            if is_other and set(other.addresses) & set(assigned.addresses):
                 holders.append(other)
         return holders
 
@@ -581,8 +580,7 @@ class Networks:
 
     async def repeat_failed_detaches(self) -> None:
         """Detach the endpoints again that the kernel has refused to remove."""
-        left = [own for own in self.attachments() if own.endpoint_id in self._detaching]
-        await self.detach_all(left)
+        await self.detach_all(self.local.index.select(self._detaching))
 
     async def detach_all(self, attachments: list[Attachment]) -> None:
         self.withdraw(attachments)
@@ -634,7 +632,8 @@ class Networks:
     @property
     def error(self) -> str:
         """A message that lists all current networking errors, or "" if there are none."""
-        ports = {self._lost_ports.get(attachment.endpoint_id) for attachment in self.attachments()}
+        affected = self.local.index.select(self._lost_ports)
+        ports = {self._lost_ports[attachment.endpoint_id] for attachment in affected}
         errors = [
             *ports,
             self.clients.updates.error,
@@ -656,22 +655,16 @@ class Networks:
         for task in assigned:
             if task.status.state <= TaskState.RUNNING:
                 taken |= {(own.network.id, text) for own in task.networks for text in own.addresses}
-        for network in self.local.in_use():
-            for attachment in network.attachments.values():
-                if attachment.attachment_id == task_id and (
-                    any((network.id, text) in taken for text in attachment.addresses)
-                    or any(map(network.endpoints.is_contested, attachment.ips))
-                ):
-                    return True
+        for attachment in self.local.index.by_task[task_id]:
+            network = self.local.by_id[attachment.network_id]
+            is_taken = any((network.id, text) in taken for text in attachment.addresses)
+            if is_taken or any(map(network.endpoints.is_contested, attachment.ips)):
+                return True
         return False
 
     def task_container(self, task_id: str) -> str:
         """Return the container id of a task's endpoints, or "" if it has none."""
-        for network in self.local.in_use():
-            for attachment in network.attachments.values():
-                if attachment.attachment_id == task_id:
-                    return attachment.container_id
-        return ""
+        return next((own.container_id for own in self.local.index.by_task[task_id]), "")
 
     def has_other_backends(self, container_id: str, *, in_slot: bool = False) -> bool:
         """Return whether another task of a container's service (or slot) accepts connections."""

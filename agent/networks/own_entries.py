@@ -2,29 +2,18 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from agent.dataplane import Dataplane
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE
 from agent.networks.announcements import Entries
-from agent.networks.attachment import Attachment, Exposure
+from agent.networks.attachment import Exposure
 from agent.networks.network import LocalNetwork
 from agent.networks.records import endpoint_records, peer_records
 from agent.networks.routes import CLAIM_TABLE
 from swarm.util.ip import IPAddress
 
 
-class _Source(NamedTuple):
-    """Everything that an endpoint's entries depend on."""
-
-    attachment: Attachment
-    exposure: Exposure
-    esp_in_udp: bool
-    mtu_limit: int
-
-
 class OwnEntries:
-    """Computes the entries of one network. Only endpoints that have changed are encoded again.
+    """Computes the entries of one network. It remembers them, to tell what a change replaces.
 
     Load balancer addresses (``Node.attachments``) have no entries: service traffic keeps the
     client's address, so no packet is ever sent to them.
@@ -34,33 +23,49 @@ class OwnEntries:
         self._network = network
         self._vtep = vtep
         self._dataplane = dataplane
-        self._encoded: dict[str, tuple[_Source, Entries]] = {}
+        self._of_endpoints: dict[str, Entries] = {}
+        self._of_claims: Entries = {}
 
     def current(self) -> Entries:
-        network = self._network
-        esp_in_udp = network.overlay.encrypted and self._dataplane.esp_in_udp
-        mtu_limit = self._dataplane.mtu_limit(network.id) if network.overlay.l2 else 0
-        earlier = self._encoded
-        self._encoded = {}
-        entries: dict[tuple[str, str], bytes] = {}
-        for endpoint_id, attachment in network.attachments.items():
-            source = _Source(attachment, network.exposure(endpoint_id), esp_in_udp, mtu_limit)
-            known_source, encoded = earlier.get(endpoint_id, (None, {}))
-            if source != known_source:
-                encoded = self._encode(source)
-            self._encoded[endpoint_id] = source, encoded
-            entries.update(encoded)
-        for key, claim in network.routes.own.items():
-            entries[CLAIM_TABLE, key] = claim.encode()
+        """Compute all entries."""
+        self._of_claims = self._encode_claims()
+        self._of_endpoints = {}
+        entries = dict(self._of_claims)
+        for endpoint_id in self._network.attachments:
+            if encoded := self._encode_endpoint(endpoint_id):
+                self._of_endpoints[endpoint_id] = encoded
+                entries.update(encoded)
         return entries
 
-    def _encode(self, source: _Source) -> Entries:
-        if source.exposure is Exposure.NONE:
+    def update(self, endpoint_id: str | None) -> tuple[Entries, Entries]:
+        """Compute the entries of the claims and one endpoint. Return the old and the new ones."""
+        before = dict(self._of_claims)
+        self._of_claims = self._encode_claims()
+        after = dict(self._of_claims)
+        if endpoint_id is not None:
+            before.update(self._of_endpoints.pop(endpoint_id, {}))
+            if encoded := self._encode_endpoint(endpoint_id):
+                self._of_endpoints[endpoint_id] = encoded
+                after.update(encoded)
+        return before, after
+
+    def _encode_claims(self) -> Entries:
+        claims = self._network.routes.own
+        return {(CLAIM_TABLE, key): claim.encode() for key, claim in claims.items()}
+
+    def _encode_endpoint(self, endpoint_id: str) -> Entries:
+        network = self._network
+        exposure = network.exposure(endpoint_id)
+        if exposure is Exposure.NONE:
             return {}
+        attachment = network.attachments[endpoint_id]
         locations = peer_records(
-            source.attachment, self._vtep, esp_in_udp=source.esp_in_udp, mtu_limit=source.mtu_limit
+            attachment,
+            self._vtep,
+            esp_in_udp=network.overlay.encrypted and self._dataplane.esp_in_udp,
+            mtu_limit=self._dataplane.mtu_limit(network.id) if network.overlay.l2 else 0,
         )
         entries = {(PEER_TABLE, key): record.encode() for key, record in locations.items()}
-        for key, record in endpoint_records(source.attachment, source.exposure).items():
+        for key, record in endpoint_records(attachment, exposure).items():
             entries[ENDPOINT_TABLE, key] = record.encode()
         return entries

@@ -73,15 +73,14 @@ class UnconfirmedEndpoints:
                 await self._check_processes()
 
     def _of_tasks(self) -> list[Attachment]:
-        unconfirmed = self._networks.unconfirmed
-        return [own for own in self._networks.attachments() if own.endpoint_id in unconfirmed]
+        return self._networks.local.index.select(self._networks.unconfirmed)
 
     def _containers_in_engine(self) -> set[str]:
         return {own.container_id for own in self._of_tasks() if own.owner.is_foreign}
 
     def _standalone(self) -> list[Attachment]:
-        of_docker = (own for own in self._networks.attachments() if own.owner is NetnsOwner.DOCKER)
-        return [own for own in of_docker if own.service is None and not own.waiting]
+        standalone = self._networks.local.index.by_kind[NetnsOwner.DOCKER, True]
+        return [own for own in standalone if not own.waiting]
 
     async def _check_processes(self) -> None:
         tasks = self._of_tasks()
