@@ -108,9 +108,9 @@ class ServiceTable:
             return None if undo.exists is False else Update(empty, {}, None)
         if not undo.exists:
             return Update(self._table, self._elements(after, before, gateways), None)
-        has_new_gateways = self._gateways != undo.gateways
-        elements = self._elements(after, before, gateways if has_new_gateways else {})
-        replaced = self._elements(before, after, undo.gateways if has_new_gateways else {})
+        added, removed = _changed_gateways(self._gateways, undo.gateways)
+        elements = self._elements(after, before, added)
+        replaced = self._elements(before, after, removed)
         return None if elements == replaced else Update(self._table, elements, replaced)
 
     def undo(self) -> None:
@@ -188,6 +188,19 @@ class ServiceTable:
         for target, gateway in gateways.items():
             elements[f"self{gateway.version}"][f"{target} . {target}"] = f"{gateway}"
         return elements
+
+
+def _changed_gateways(
+    new: Mapping[Target, IPAddress], old: Mapping[Target, IPAddress]
+) -> tuple[Mapping[Target, IPAddress], Mapping[Target, IPAddress]]:
+    """Return the gateways to write, and those that they replace.
+
+    Addresses are slow to hash, and operations on whole sets and dictionaries reuse their hashes.
+    """
+    added = {target: new[target] for target in set(new).difference(old)}
+    removed = {target: old[target] for target in set(old).difference(new)}
+    are_others_unchanged = {**old, **added} == {**new, **removed}
+    return (added, removed) if are_others_unchanged else (new, old)
 
 
 def _differences(targets: Sequence[Target], others: Sequence[Target]) -> list[int]:
