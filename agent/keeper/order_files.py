@@ -5,8 +5,11 @@ After an upgrade or a downgrade, another release reads them, so their formats ma
 
 from __future__ import annotations
 
+import base64
+import json
 import time
 from collections.abc import Container
+from json.encoder import encode_basestring_ascii as quote
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +17,7 @@ import structlog
 
 from agent.keeper.orders import Briefing
 from swarm.errors import HostError
-from swarm.util.files import load, replace_file, write_json
+from swarm.util.files import load, replace_file
 
 BRIEFING: Final = "keeper.json"
 
@@ -36,10 +39,18 @@ def load_briefing(run_dir: Path) -> Briefing | None:
 def save_briefing(run_dir: Path, briefing: Briefing) -> None:
     """Save a briefing. If that fails, delete the old one, whose answers could be untrue."""
     try:
-        write_json(run_dir / BRIEFING, briefing, indent=None)
+        replace_file(run_dir / BRIEFING, _encode(briefing).encode())
     except HostError as error:
         log.warning("keeper.briefing.unsaved", reason=str(error))
         (run_dir / BRIEFING).unlink(missing_ok=True)
+
+
+def _encode(briefing: Briefing) -> str:
+    """Return a briefing as JSON, without encoding the unchanged tasks again."""
+    key = base64.b64encode(briefing.key).decode()
+    head = {"node_id": briefing.node_id, "key": key, "host": briefing.host, "lease": briefing.lease}
+    tasks = [f"{quote(task_id)}: {task.encoded}" for task_id, task in briefing.tasks.items()]
+    return json.dumps(head).removesuffix("}") + ', "tasks": {' + ", ".join(tasks) + "}}\n"
 
 
 def stop_signals(run_dir: Path) -> dict[str, float]:

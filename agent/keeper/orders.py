@@ -5,9 +5,11 @@ Times are those of the monotonic clock, which all processes of a host share.
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
+from functools import cached_property
 from typing import Protocol
 
 from swarm import keeper_protocol
@@ -16,7 +18,7 @@ from swarm.keeper_protocol import Answer
 from swarm.timing import EXIT_CONFIRMATION, KILL_TIMEOUT
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class StoppableTask:
     """How to find and stop a task without its container engine.
 
@@ -32,6 +34,11 @@ class StoppableTask:
     stop_signal: str
     grace: float
     is_visible: bool = False
+
+    @cached_property
+    def encoded(self) -> str:
+        """The task as JSON. It is kept, because a change of any task rewrites the briefing."""
+        return json.dumps(asdict(self))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -102,27 +102,30 @@ class KeeperBriefer:
         await session.active()
         await self.stop_listening()
         await session.changes.until(lambda: session.has_all_tasks)
+        sources: dict[str, tuple[Task, Observed | None, Path]] = {}
         async for tasks, observed in session.changes.values(
             lambda: (session.tasks(), containers())
         ):
             earlier = self._briefing.tasks if self._briefing else {}
+            earlier_sources, sources = sources, {}
+            root = engine_root()
             stoppable = {}
             for task in tasks:
                 if task.spec.attachment is None and task.status.state <= TaskState.RUNNING:
+                    source = sources[task.id] = task, observed.get(task.id), root
                     known = earlier.get(task.id)
-                    if task.id in observed or known is None or not known.container_id:
-                        known = _describe(task, observed.get(task.id), engine_root())
-                    stoppable[task.id] = self._with_visibility(known, earlier.get(task.id))
+                    if known is None or source != earlier_sources.get(task.id):
+                        known = _update(known, *source)
+                    is_unseen = known.container_id and not known.is_visible
+                    if is_unseen and self._listener.is_visible(known):
+                        known = replace(known, is_visible=True)
+                    stoppable[task.id] = known
             lease = self._stop_lease if self._is_stopping else 0
             self._save(
                 Briefing(node_id=node_id, key=self._key, host=host, lease=lease, tasks=stoppable)
             )
             if earlier.keys() - stoppable.keys():
                 order_files.prune_stop_signals(self._run_dir, {*earlier, *observed})
-
-    def _with_visibility(self, task: StoppableTask, earlier: StoppableTask | None) -> StoppableTask:
-        was_visible = earlier is not None and earlier.is_visible
-        return replace(task, is_visible=was_visible or self._listener.is_visible(task))
 
     def ask_for_lease(self) -> None:
         """Have the keeper ask for a lease, in case the daemon's own request does not arrive."""
@@ -151,7 +154,12 @@ class KeeperBriefer:
             self._duty.keep(placeholder if has_tasks else None)
 
 
-def _describe(task: Task, observed: Observed | None, engine_root: Path) -> StoppableTask:
+def _update(
+    known: StoppableTask | None, task: Task, observed: Observed | None, engine_root: Path
+) -> StoppableTask:
+    """Describe a task for the keeper. ``known`` may come from an earlier daemon."""
+    if observed is None and known is not None and known.container_id:
+        return known
     container = observed or task.status.container
     if task.desired_state < TaskState.RUNNING:
         container = None
@@ -161,4 +169,5 @@ def _describe(task: Task, observed: Observed | None, engine_root: Path) -> Stopp
         directory=str(root / f"proc/{container.pid if container else 0}"),
         stop_signal=(observed and observed.stop_signal) or container_of(task.spec).stop_signal,
         grace=stop_grace_of(task),
+        is_visible=known is not None and known.is_visible,
     )
