@@ -67,6 +67,9 @@ class InitProcess:
 
     def has_ended(self) -> bool:
         """Return whether the process has exited, even if its parent has not reaped it."""
+        with contextlib.suppress(OSError):  # A quick test: only a live process has namespaces.
+            os.readlink("ns/net", dir_fd=self._directory)
+            return False
         try:
             status = self.status()
         except OSError as error:

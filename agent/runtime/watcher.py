@@ -16,10 +16,17 @@ import structlog
 
 from agent.linux.empty_namespaces import empty_namespaces
 from agent.linux.init_process import InitProcess
+from agent.watched import Changes, seconds_to_next_poll
 from swarm.errors import SwarmError
 
 HEALTH_INTERVAL: Final = 2.0
 """Seconds before each round of health inspections. The first should end before gossip starts."""
+
+LOOK_INTERVAL: Final = 15.0
+"""Seconds between two looks at all tracked processes.
+
+A pidfd would report an exit, but cannot be opened with a PID from the engine's own PID namespace.
+"""
 
 NamespaceCheck: TypeAlias = Callable[[Collection[str]], Collection[str]]
 """A blocking function that returns those of some network namespaces that have no process."""
@@ -64,6 +71,9 @@ class ContainerWatcher:
         self._processes = processes
         self._find_empty = find_empty
         self._tracked: dict[str, InitProcess] = {}
+        self._next_look: asyncio.TimerHandle | None = None
+        self._found_ended: set[str] = set()
+        self._findings = Changes()
 
     def condition(self, container_id: str) -> Condition:
         """Return the condition of a container that was passed to :meth:`track` or :meth:`find`."""
@@ -100,10 +110,33 @@ class ContainerWatcher:
         if process is not None:
             self.forget(container_id)
             self._tracked[container_id] = process
+            if self._next_look is None:
+                self._schedule_look()
 
     def forget(self, container_id: str) -> None:
         if process := self._tracked.pop(container_id, None):
             process.close()
+
+    async def stays_ended(self, container_id: Callable[[], str], looks: int) -> None:
+        """Wait until several looks in a row have found that a tracked process has ended."""
+        count = 0
+        while count < looks:
+            await self._findings.changed()
+            count = count + 1 if container_id() in self._found_ended else 0
+
+    def _schedule_look(self) -> None:
+        delay = seconds_to_next_poll(LOOK_INTERVAL)
+        self._next_look = asyncio.get_running_loop().call_later(delay, self._look)
+
+    def _look(self) -> None:
+        """Look at all tracked processes. While they all run, this wakes no task."""
+        before = self._found_ended
+        self._found_ended = {id_ for id_, process in self._tracked.items() if process.has_ended()}
+        if before or self._found_ended:
+            self._findings.notify()
+        self._next_look = None
+        if self._tracked or self._found_ended:
+            self._schedule_look()
 
     @property
     def is_engine_down(self) -> bool:

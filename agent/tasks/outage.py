@@ -7,18 +7,17 @@ reports a long outage, and the managers shut down the tasks that they can replac
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from agent.engines.host import HostEngine
+from agent.lifecycle.supervision import first_of
 from agent.runtime.watcher import Condition
 from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.tasks.container import ContainerLostError
 from agent.tasks.host import ImageHost
-from agent.watched import seconds_to_next_poll
 from swarm.model import Task, TaskState
 from swarm.specs import restart_policy_of
 
@@ -36,7 +35,6 @@ This is longer than a single unanswered health check of the engine.
 
 POLL: Final = 0.25
 
-LOOK_INTERVAL: Final = 15.0
 MAX_LOOKS: Final = 3
 """Number of polls that must find a process dead before its engine is assumed to have missed it."""
 
@@ -107,19 +105,17 @@ class OutageGuard:
             await self._await_outage()
 
     async def _await_outage(self) -> None:
-        """Wait for an engine outage, polling the container's process meanwhile.
+        """Wait for an engine outage, watching the container's process meanwhile.
 
         If the process exits while containerd restarts, Docker shows it as running forever.
         """
         engine = self._host.engine
-        looks = 0
-        while looks < MAX_LOOKS:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(seconds_to_next_poll(LOOK_INTERVAL)):
-                    await engine.state.until(lambda: not engine.is_up)
-                return
-            looks = looks + 1 if self._has_ended() else 0
-        raise ContainerLostError("the container has ended, but its engine has not noticed")
+        if not engine.is_up:
+            return
+        outage = engine.state.until(lambda: not engine.is_up)
+        missed_exit = self._watcher.stays_ended(lambda: self._container_id, MAX_LOOKS)
+        if await first_of(outage, missed_exit) == 1:
+            raise ContainerLostError("the container has ended, but its engine has not noticed")
 
     def _has_ended(self) -> bool:
         return self._watcher.condition(self._container_id) is Condition.ENDED

@@ -662,7 +662,7 @@ async def test_a_job_that_ends_while_its_engine_is_slow_waits_for_the_exit_code(
 async def test_a_task_is_lost_if_its_engine_misses_the_end_of_its_process(
     engine: FakeEngine, images: ImageHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agent.tasks.outage.LOOK_INTERVAL", 0.001)
+    monkeypatch.setattr("agent.runtime.watcher.LOOK_INTERVAL", 0.001)
     await images.engine.up()
     guard = OutageGuard(images, task())
     first, restarted = [
