@@ -411,12 +411,12 @@ class Reconciler:
             return CheckResult()
         self.follow_mtu(network_id)
         network = self.networks[network_id]
-        created = self.kernel.create_router(network.router)
         monitor = self.kernel.monitor
         # Notifications about a bridge's forwarding entries are filtered out.
         is_watched = not network.requested.l2 and network_id not in self.encryption.unfinished
         if may_skip and is_watched and monitor.skip_comparison(network.router):
             return CheckResult()
+        created = self.kernel.create_router(network.router)
         monitor.suspect(network.router)
         observed = self.kernel.observe(network.router, _without_containers(network.objects()))
         missing = network.remove_missing_endpoints(observed)

@@ -11,7 +11,7 @@ import errno
 import functools
 import ipaddress
 import struct
-from collections.abc import Container, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -645,17 +645,15 @@ class RouteSocket(NetlinkSocket):
             raise NetlinkError(f"there is no interface {name}", errno.ENODEV)
         return index
 
-    def links(self, indexes: Container[int] | None = None) -> list[Link]:
-        """Return all links, or only the ones in ``indexes``.
-
-        Filtering saves decoding, which is slow with many containers.
-        """
-        body = _ifinfo() + attribute(_IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS)
-        return [
-            parse_link(reply)
-            for reply in self.dump(Message(_GETLINK, 0, body))
-            if indexes is None or _IFINFO.unpack_from(reply)[2] in indexes
-        ]
+    def links(self, indexes: Iterable[int] | None = None) -> list[Link]:
+        """Return all links, or those of ``indexes`` that exist, without reading the others."""
+        mask = attribute(_IFLA_EXT_MASK, _RTEXT_FILTER_SKIP_STATS)
+        if indexes is None:
+            return [parse_link(body) for body in self.dump(Message(_GETLINK, 0, _ifinfo() + mask))]
+        requests = (
+            Message(_GETLINK, 0, _ifinfo(index) + mask) for index in sorted(indexes) if index
+        )
+        return [parse_link(body) for body in map(self.get, requests) if body is not None]
 
     def links_of_kind(self, kind: str) -> list[Link]:
         """Return the links of one kind, such as ``vxlan``, without reading the others."""

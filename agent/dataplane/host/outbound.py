@@ -108,11 +108,11 @@ class OutboundAccess:
         """Give a container outbound access. A failure changes nothing."""
         if not self.endpoints:
             self.recall()
-        before = self.objects()
+        before = self._shared_objects()
         self.add(endpoint)
         try:
             self._forwarding.enable(self._versions(endpoint))
-            self._runner.change(OUTBOUND, before, self.objects())
+            self._runner.change(OUTBOUND, before, self._objects_with(endpoint))
         except SwarmError as error:
             self.forget(endpoint.id)
             if not self.endpoints:
@@ -124,12 +124,12 @@ class OutboundAccess:
         endpoint = self.endpoints.get(endpoint_id)
         if endpoint is None:
             return
-        before = self.objects()
+        before = self._objects_with(endpoint)
         pairs = self._pairs[endpoint_id]
         self.forget(endpoint_id)
         try:
             if self.endpoints:
-                self._runner.apply(OUTBOUND, self.objects(), before)
+                self._runner.apply(OUTBOUND, self._shared_objects(), before)
             else:
                 self._remove()
         except SwarmError:
@@ -289,13 +289,18 @@ class OutboundAccess:
 
     def objects(self) -> dict[Key, KernelObject]:
         """Return the kernel objects for outbound access, or none if no container needs it."""
-        if not self.endpoints:
-            return {}
-        wanted: list[KernelObject] = [firewall.outbound_table(self._settings.port)]
+        return self._objects_with(*self.endpoints.values())
+
+    def _shared_objects(self) -> dict[Key, KernelObject]:
+        return keyed([firewall.outbound_table(self._settings.port)] if self.endpoints else [])
+
+    def _objects_with(self, *endpoints: LocalEndpoint) -> dict[Key, KernelObject]:
+        """Return the objects that all containers share, and those of some endpoints."""
+        wanted = self._shared_objects()
         unmanaged = self._unmanaged()
-        for endpoint in self.endpoints.values():
-            wanted += self._interface_objects(endpoint, unmanaged)
-        return keyed(wanted)
+        for endpoint in endpoints:
+            wanted |= keyed(self._interface_objects(endpoint, unmanaged))
+        return wanted
 
     def _interface_objects(
         self, endpoint: LocalEndpoint, unmanaged: Container[str]
