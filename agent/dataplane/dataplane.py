@@ -154,6 +154,11 @@ class Dataplane:
         return self._worker.stalled_seconds
 
     @property
+    def adoption_steps(self) -> int:
+        """A number that grows while the routers of an earlier agent are being taken over."""
+        return self._worker.adoption_steps
+
+    @property
     def lacks_address(self) -> bool:
         """Whether the current problem is that no interface has the data path address."""
         return self.problem == missing_address(self._settings)

@@ -59,6 +59,7 @@ class Reconciler:
 
     Attributes:
         on_mtu_limit, on_new_mac: the callbacks of :class:`Dataplane`, for the worker thread.
+        on_adoption_step: called whenever a takeover has made progress.
     """
 
     def __init__(self, settings: DataplaneSettings, kernel: Kernel) -> None:
@@ -78,6 +79,7 @@ class Reconciler:
         self.tables = TableWriter(self._enter, settings.state_dir, companion=timeouts_table)
         self.on_mtu_limit: Callable[[str], object] = lambda _: None
         self.on_new_mac: Callable[[str, str], object] = lambda *_: None
+        self.on_adoption_step: Callable[[], None] = lambda: None
         kernel.on_transaction = self._note_transaction
 
     def _note_transaction(self, scope: str) -> None:

@@ -52,6 +52,7 @@ def reconcile(node: Reconciler, wanted: WantedState) -> ReconcileReport:
             with _recording(failures, "endpoint", endpoint.id):
                 node.attach(endpoint)
                 attached.append(endpoint.id)
+                node.on_adoption_step()
     _adopt_outbound_access(node, failures)
     node.remove_unused_rules()
     for endpoint in wanted.endpoints:
@@ -109,6 +110,7 @@ def _adopt(
         node.encryption.extend(network)
     node.kernel.create_router(network.router)
     observed = node.kernel.observe(network.router, network.objects())
+    node.on_adoption_step()
     for item in observed.values():
         if isinstance(item, ContainerInterface) and not item.is_routed:
             compat_tuning.undo(item)
@@ -117,6 +119,7 @@ def _adopt(
     failures += [ReconcileFailure("network", overlay.id, reason) for reason in reasons]
     node.networks[overlay.id] = network
     node.encryption.unfinished.pop(overlay.id, None)
+    node.on_adoption_step()
     return missing
 
 

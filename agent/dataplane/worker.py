@@ -33,6 +33,7 @@ class Worker:
         reconciler: None while the thread is not running.
         kernel: only valid while the thread is running.
         failures: calls that ended in an error.
+        adoption_steps: counts the progress of a takeover, which is long but changes nothing.
     """
 
     def __init__(self, stall_changed: Callable[[], None] = lambda: None) -> None:
@@ -41,6 +42,7 @@ class Worker:
         self.kernel: Kernel
         self._runner: PlanRunner | None = None  # Kept, because a stall outlasts the reconciler.
         self.failures = 0
+        self.adoption_steps = 0
         self._pending: deque[Future[Any]] = deque()
         self.watch = StallWatch(self._position, stall_changed)
         self._library_watch = StallWatch(oldest_call, stall_changed)
@@ -56,8 +58,10 @@ class Worker:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="dataplane")
         try:
             loop = asyncio.get_running_loop()
-            self.kernel = await asyncio.wrap_future(self._queue(partial(Kernel, settings)))
+            create = partial(Kernel, settings, self._count_adoption_step)
+            self.kernel = await asyncio.wrap_future(self._queue(create))
             self.reconciler = Reconciler(settings, self.kernel)
+            self.reconciler.on_adoption_step = self._count_adoption_step
             self._runner = self.reconciler.runner
             try:
                 with watching_calls(partial(self._library_watch.start_from_thread, loop)):
@@ -103,13 +107,16 @@ class Worker:
         self.watch.start()
         return future
 
+    def _count_adoption_step(self) -> None:
+        self.adoption_steps += 1
+
     def _position(self) -> object:
-        """Return the running call and the count of kernel operations, or None if none runs."""
+        """Return the running call and the counts of its progress, or None if none runs."""
         while self._pending and self._pending[0].done():
             self._pending.popleft()
         if not self._pending:
             return None
-        return self._pending[0], self._runner.operations if self._runner else 0
+        return self._pending[0], self.adoption_steps, self._runner.operations if self._runner else 0
 
     async def run_in(self, place: Place, step: Callable[[Nftables], T]) -> T:
         return await self.call(lambda node: node.run_in(place, step))

@@ -42,6 +42,12 @@ _PING: Final = b"GET /_ping HTTP/1.0\r\nHost: engine\r\n\r\n"
 _MAX_PONG: Final = 4096
 _SUCCESS: Final = re.compile(rb"HTTP/1\.[01] [23]\d\d")
 
+MAX_SEARCHES: Final = 16
+"""Maximum number of concurrent searches for containers.
+
+After a restart, every task looks for its own. All at once, they could make the engine seem down.
+"""
+
 log = structlog.get_logger(component="engines")
 
 
@@ -81,6 +87,7 @@ class Adapter(ABC):
         self.root = Path("/")
         self._data_paths: tuple[str, ...] = ()
         self._pulls: WeakValueDictionary[tuple[str, str], _Pull] = WeakValueDictionary()
+        self._searches = asyncio.Semaphore(MAX_SEARCHES)
 
     @abstractmethod
     def ping_interval(self, *, has_tasks: bool) -> float:
@@ -146,9 +153,10 @@ class Adapter(ABC):
     async def containers(self, label: str) -> list[dict[str, Any]]:
         """Return the containers with a label, running or not."""
         query = {"all": "1", "filters": json.dumps({"label": [label]})}
-        containers: list[dict[str, Any]] = await self.api.call(
-            "GET", "/containers/json", query=query
-        )
+        async with self._searches:
+            containers: list[dict[str, Any]] = await self.api.call(
+                "GET", "/containers/json", query=query
+            )
         return containers
 
     async def pull(self, image: str, login: str) -> None:

@@ -54,6 +54,7 @@ class Plugins:
         engine: the host's container engine.
         problem: returns why the node's networks do not run, as the end of a sentence.
         no_traffic: returns why running networks cannot carry traffic, or an empty string.
+        is_starting: returns whether the networks are starting, and making progress.
         cni_server: creates the server that the CNI plugin calls.
         cni_service: creates the writer of the runtimes' network files.
 
@@ -69,6 +70,7 @@ class Plugins:
         problem: Callable[[], str],
         no_traffic: Callable[[], str] = str,
         *,
+        is_starting: Callable[[], bool] = bool,
         cni_server: type[CniServer] = CniServer,
         cni_service: type[CniService] = CniService,
     ) -> None:
@@ -76,7 +78,7 @@ class Plugins:
         self._state_dir = state_dir
         self.engine = engine
         self.subnets = SharedSubnets()
-        self._gate = NetworksGate(problem)
+        self._gate = NetworksGate(problem, is_starting)
         self._has_docker = False
         self._docker: Watched[DockerPlugin | None] = Watched(None)
         self._attachable: Watched[tuple[Network, ...] | None] = Watched(None)

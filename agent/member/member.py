@@ -31,6 +31,7 @@ from agent.member.running import Companion, RunningMember
 from agent.member.state import MemberInfo, RunDirectory, StateDirectory
 from agent.member.stop_orders import KeeperBriefer
 from agent.networks import Networks
+from agent.networks.gate import MAX_WAIT_SECONDS
 from agent.runtime.runtime import Runtime
 from agent.session.events import SessionPhase
 from agent.watched import Changes
@@ -163,6 +164,7 @@ class Member:
             self.engine,
             self._why_no_networks,
             lambda: self.problem,
+            is_starting=self._is_starting_networks,
         )
         self.state_dir = StateDirectory(settings.state_dir)
         self.run_dir = RunDirectory(settings.run_dir)
@@ -329,7 +331,12 @@ class Member:
             return self.migration or "this host is not part of a swarm"
         if self.lifecycle is Lifecycle.LOCKED:
             return 'the swarm is locked: run "swarm unlock"'
+        if self._is_starting_networks():
+            return "the daemon is still starting them"
         return self.error or "no manager has answered yet"
+
+    def _is_starting_networks(self) -> bool:
+        return self.running is not None and self.running.is_starting_networks
 
     async def started_networks(self) -> Networks:
         """Wait for this node's networks to start, and return them as :meth:`networks` does."""
@@ -353,6 +360,10 @@ class Member:
             return self.current_networks is not None
 
         await self.changes.until(is_settled, NETWORKS_TIMEOUT)
+        await self.changes.until(
+            lambda: is_settled() or not self._is_starting_networks(),
+            MAX_WAIT_SECONDS - NETWORKS_TIMEOUT,
+        )
 
     async def container_gone(self, container_id: str) -> None:
         """Detach a container that ended; if this node's networks are starting, wait for them."""

@@ -203,7 +203,7 @@ class RunningMember:
             rng=rng,
         )
         self._service: NetworkService | None = None
-        self._networks = CurrentNetworks(changed=changes.notify)
+        self._networks = CurrentNetworks(changed=changes.notify, adopted=self._adopted)
         self.dataplane: Dataplane | None = None
         self._started_dataplane: Dataplane | None = None  # It may not accept calls yet.
         self.flows: FlowRecorder | None = None
@@ -235,6 +235,13 @@ class RunningMember:
     @property
     def networks(self) -> Networks | None:
         return self._networks.running
+
+    @property
+    def is_starting_networks(self) -> bool:
+        return self._networks.is_starting
+
+    def _adopted(self) -> int:
+        return self._started_dataplane.adoption_steps if self._started_dataplane else 0
 
     @property
     def failure(self) -> str:

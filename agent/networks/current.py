@@ -20,6 +20,7 @@ class CurrentNetworks:
     Args:
         running: networks that have already started.
         changed: called when the networks start, end, fail or stall.
+        adopted: returns how much of the kernel's state the data plane has taken over so far.
 
     Attributes:
         running: the networks, or None until they have started.
@@ -27,7 +28,10 @@ class CurrentNetworks:
     """
 
     def __init__(
-        self, running: Networks | None = None, changed: Callable[[], None] = lambda: None
+        self,
+        running: Networks | None = None,
+        changed: Callable[[], None] = lambda: None,
+        adopted: Callable[[], int] = int,
     ) -> None:
         self.running = running
         self.failure = ""
@@ -35,7 +39,14 @@ class CurrentNetworks:
         self._changes = Changes()
         self._step = ""
         self._progress: str | None = None
-        self._watch = StallWatch(lambda: self._progress, self._notify)
+        self._adopted = adopted
+        self._last_adopted = 0
+        self._watch = StallWatch(self._position, self._notify)
+
+    def _position(self) -> object:
+        if not self._is_troubled:
+            self._last_adopted = self._adopted()
+        return None if self._progress is None else (self._progress, self._last_adopted)
 
     def waiting_for(self, step: str) -> None:
         """Record what the start waits for next. A stall lasts until the whole start is complete."""
@@ -78,6 +89,11 @@ class CurrentNetworks:
     def is_stalled(self) -> bool:
         """Whether the start or the data plane is stalled, so that no task can be connected."""
         return bool(self._watch.stalled_seconds or (self.running and self.running.is_stalled))
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether a start has begun, and has neither ended, failed nor stalled."""
+        return self._progress is not None and not self._is_troubled
 
     @property
     def _is_troubled(self) -> bool:

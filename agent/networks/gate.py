@@ -17,6 +17,14 @@ WAIT_SECONDS: Final = 10.0
 After a reboot, it needs a manager.
 """
 
+MAX_WAIT_SECONDS: Final = 50.0
+"""The same limit while the start makes progress, as on a host with many containers.
+
+It is shorter than the timeout of the CNI plugin.
+"""
+
+PROGRESS_POLL: Final = 1.0
+
 
 class NetworksGate:
     """Provides the running :class:`Networks` instance, and lets callers wait for it.
@@ -27,11 +35,17 @@ class NetworksGate:
     Attributes:
         current: the running instance, or None.
         problem: returns the reason for the outage, as the end of a sentence.
+        is_starting: returns whether the networks are starting, and making progress.
     """
 
-    def __init__(self, problem: Callable[[], str] = lambda: "the daemon is starting") -> None:
+    def __init__(
+        self,
+        problem: Callable[[], str] = lambda: "the daemon is starting",
+        is_starting: Callable[[], bool] = bool,
+    ) -> None:
         self.current: Networks | None = None
         self.problem = problem
+        self.is_starting = is_starting
         self._opened = asyncio.Event()
         self._deadline: float | None = None
 
@@ -50,12 +64,16 @@ class NetworksGate:
     async def wait(self) -> Networks | None:
         """Wait for the networks to start, and return them, or None on timeout.
 
-        The deadline is :data:`WAIT_SECONDS` after the first call of an outage.
+        The deadline is :data:`WAIT_SECONDS` after the first call of an outage, or
+        :data:`MAX_WAIT_SECONDS` for as long as the start makes progress.
         """
         if self.current is None:
-            now = asyncio.get_running_loop().time()
-            self._deadline = self._deadline or now + WAIT_SECONDS
-            await wait_for(self._opened, self._deadline - now)
+            now = asyncio.get_running_loop().time
+            self._deadline = self._deadline or now() + WAIT_SECONDS
+            latest = self._deadline - WAIT_SECONDS + MAX_WAIT_SECONDS
+            await wait_for(self._opened, self._deadline - now())
+            while not self._opened.is_set() and self.is_starting() and now() < latest:
+                await wait_for(self._opened, PROGRESS_POLL)
         return self.current
 
     async def require(self) -> Networks:

@@ -117,9 +117,13 @@ class Kernel:
     Routed networks use the fast path (:mod:`agent.fastpath`). Its cache is flushed
     after every operation in a namespace, even a read. This costs each connection two packets on the
     ordinary path, but no other code has to deal with the cache.
+
+    The constructor calls ``on_adopted`` for each router of an earlier agent.
     """
 
-    def __init__(self, settings: DataplaneSettings) -> None:
+    def __init__(
+        self, settings: DataplaneSettings, on_adopted: Callable[[], None] = lambda: None
+    ) -> None:
         self._settings = settings
         self._fast = FastPath(port=settings.port, group=DEVICE_GROUP)
         self._host = own_netns()
@@ -133,7 +137,7 @@ class Kernel:
         with self._inside(HOST_SCOPE):
             self.monitor: Monitor = Monitor()
             self.monitor.watch(HOST_SCOPE)
-        self._start_fast_path(settings)
+        self._start_fast_path(settings, on_adopted)
 
     def close(self) -> None:
         """Close all descriptors and probe devices. Routers and rules are left in place."""
@@ -436,7 +440,7 @@ class Kernel:
 
     # --- the fast path -----------------------------------------------------------------------
 
-    def _start_fast_path(self, settings: DataplaneSettings) -> None:
+    def _start_fast_path(self, settings: DataplaneSettings, on_adopted: Callable[[], None]) -> None:
         existing = list(self._inspect_routers())
         self._deferred = compat_fast_path.deferred(settings, existing)
         veto = self._deferred.get(HOST_SCOPE) if settings.fast_path else _DISABLED
@@ -450,6 +454,7 @@ class Kernel:
         self._follow_underlay(self.underlay())
         for router in self.routers():
             self._equip(router)
+            on_adopted()
         self.check_fast_path()
 
     def _inspect_routers(self) -> Iterator[compat_fast_path.Router]:

@@ -177,6 +177,7 @@ class Dataplane:
     problem = dataplane.Dataplane.problem
     esp_in_udp = lacks_address = False
     exhausted_key = None
+    adoption_steps = 0
     unrepaired = ""
 
     def __init__(self, _, *, gone, problem_changed, **__):

@@ -43,3 +43,16 @@ async def test_a_last_step_can_stall_although_the_networks_run():
     loaded.set()
     await step
     assert not networks.is_stalled
+
+
+async def test_a_long_takeover_is_no_stall_while_it_advances():
+    routers = []
+    networks = CurrentNetworks(adopted=lambda: len(routers))
+    networks.waiting_for("the containers' interfaces")
+    for router in "abc":
+        routers.append(router)
+        await asyncio.sleep(DATAPLANE_TIMEOUT - 1)
+        assert networks.is_starting
+    await asyncio.sleep(DATAPLANE_TIMEOUT)
+    assert networks.is_stalled
+    assert not networks.is_starting
