@@ -9,6 +9,7 @@ from ipaddress import ip_address
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.harness.work import assert_no_growth, counting_lines
 
 from agent.balancer.backends import Frontend, Slots
 from agent.balancer.planner import ServiceTable, Update
@@ -238,3 +239,27 @@ def test_element_commands_lead_from_one_state_to_the_other(
     found = {name.split()[-1]: each for name, each in kernel.elements.items() if each}
     assert found == {name: each for name, each in after.items() if each}
     assert change_commands(table, table, after, after) == []
+
+
+@given(st.lists(st.dictionaries(st.integers(3, 6), st.integers(1, 2)), max_size=6))
+def test_changes_of_hairpin_entries_equal_a_new_table(changes):
+    services = {VIPS[0]: slots_of(VIPS[0], [3])}
+    kernel, table = FakeKernel(), ServiceTable(VIRTUAL_ADDRESSES)
+    for change in changes:
+        gateways = {ip_address(target): ip_address(gateway) for target, gateway in change.items()}
+        kernel.write(table.update(services, gateways))
+        fresh = FakeKernel()
+        fresh.write(ServiceTable(VIRTUAL_ADDRESSES).update(services, gateways))
+        assert kernel.elements == fresh.elements
+
+
+def test_a_local_backend_costs_the_same_beside_many_others():
+    costs = []
+    for count in (10, 1010):
+        table, gateway = ServiceTable(VIRTUAL_ADDRESSES), ip_address("10.0.0.1")
+        gateways = {gateway + number: gateway for number in range(2, count)}
+        table.update({VIPS[0]: slots_of(VIPS[0], [3])}, gateways)
+        with counting_lines() as lines:
+            assert table.update({}, {**gateways, gateway + 1: gateway})
+        costs.append(lines)
+    assert_no_growth(*costs, added=1000)

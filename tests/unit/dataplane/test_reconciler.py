@@ -13,6 +13,7 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
 from support.harness.examples import examples
+from support.harness.work import counting_lines
 from support.namespaces.peers import put_peer, remove_peer, set_peers
 
 from agent.dataplane.model import DataplaneSettings, DataplaneStats, WantedState
@@ -561,3 +562,19 @@ def test_statistics_can_be_read_while_the_worker_adds_a_network(make, settings, 
     reconciler.networks[make.network(1).id].endpoints = Interrupted()
     assert reconciler.stats(DataplaneStats()).networks == 1
     assert reconciler.stats(DataplaneStats()).networks == 2
+
+
+def test_an_outbound_interface_is_planned_without_the_others(settings, kernel, make):
+    reconciler = Reconciler(settings, kernel)
+    reconciler.put_network(make.network(1))
+    costs = set()
+    for number in range(2, 9):
+        reconciler.attach(make.endpoint(1, number, out=True))
+        endpoint = make.endpoint(1, 9, out=True)
+        with counting_lines() as lines:
+            reconciler.attach(endpoint)
+            reconciler.detach(endpoint.id)
+        costs.add(lines["plan"])
+    (cost,) = costs
+    assert cost > 0
+    assert_in_wanted_state(reconciler, kernel)
