@@ -224,6 +224,7 @@ class LocalEndpoint:
         mac: unicast address, unique in the network.
         addresses: the IP addresses, each with the prefix length of its subnet.
         default_route: whether the container has outbound access through this endpoint.
+        yields_route: whether an engine may add a default route, which then takes precedence.
         mesh_protocols: protocols of the ports that the routing mesh sends to this endpoint, such as
             ``tcp``.
         names: the lower-case names by which the network's options may refer to the endpoint.
@@ -239,6 +240,7 @@ class LocalEndpoint:
     mac: str
     addresses: tuple[IPInterface, ...]
     default_route: bool = False
+    yields_route: bool = False
     mesh_protocols: frozenset[str] = frozenset()
     names: frozenset[str] = frozenset()
     user_sysctls: frozenset[str] = frozenset()

@@ -21,6 +21,7 @@ from agent.diagnostics.inventory import find_listeners, find_volumes
 from agent.diagnostics.listeners import listeners
 from agent.diagnostics.stalls import find_stalls
 from agent.dns.names import fold
+from agent.engines.gateways import OVERFLOW
 from agent.flows import FlowRecorder
 from agent.gossip.records import EndpointRecord
 from agent.gossip.status import missing_hosts
@@ -281,6 +282,8 @@ class Answers:
         if running.dataplane is not None:
             problems = await running.dataplane.preflight() + await self._port_warnings()
             problems += engine_problems
+            if running.networks and any(own.is_overflow for own in running.networks.attachments()):
+                problems += (OVERFLOW,)
             for text, remedy in cgroups.missing_controllers().values():
                 problems += (Problem(text=text, remedy=remedy),)
             stats = running.dataplane.stats()

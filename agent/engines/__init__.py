@@ -28,6 +28,7 @@ Start reading at ``plugins``.
 - ``plugin``: the HTTP server that dockerd calls.
 - ``driver``: implements the driver calls. ``links`` waits for container interfaces, and
   ``hosts_file`` corrects ``/etc/hosts``.
+- ``gateways``: decides which containers bypass ``docker_gwbridge`` when it is nearly full.
 - ``cni``: the integration with Podman, containerd and other runtimes that run a plugin program.
 
 The user guide is ``docs/networking/containers.md``.

@@ -71,6 +71,7 @@ class DockerPlugin:
             name_servers=docker.name_servers,
             group=self._group,
             await_link=engine.parts.await_link,
+            bridge_ports=engine.parts.bridge_ports,
             # Docker 28 and later check the MAC address. Assume so while the version is unknown.
             checks_mac=lambda: not docker.version.api or docker.version.api >= (1, 48),
         )

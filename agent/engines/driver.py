@@ -28,6 +28,7 @@ import structlog
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines.descriptions import Container
 from agent.engines.detect import TASK_OPTION
+from agent.engines.gateways import GatewayBridge, count_bridge_ports, inherited_servers
 from agent.engines.hosts_file import remove_address, unmap_address
 from agent.engines.links import (
     SYSCTLS_OPTION,
@@ -78,6 +79,9 @@ An engine that crashes between the two calls never releases the address.
 
 RENAME_SECONDS: Final = 5.0
 """Timeout for synchronizing a change of interface name or MAC address with dockerd, in seconds."""
+
+GATEWAY_SECONDS: Final = 60.0
+"""Longest time for which a container's command waits for its ``gw0``, in seconds."""
 
 MAX_SETUP_PAUSE: Final = 4.0
 """Longest delay between attempts to finish an endpoint's setup, in seconds."""
@@ -152,11 +156,13 @@ class _PendingEndpoint:
 class _Setup:
     """The last changes to an interface, which follow dockerd's and precede the container's command.
 
-    ``name`` is the name that the user chose, if any. dockerd may ignore it.
+    ``name`` is the name that the user chose, if any. dockerd may ignore it. ``seconds`` limits
+    how long the command waits.
     """
 
     name: str
     netns: str
+    seconds: float
     may_begin: asyncio.Event = field(default_factory=asyncio.Event)
     has_ended: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -175,6 +181,7 @@ class Driver:
         name_servers: returns the DNS servers in dockerd's configuration.
         group: owns the tasks that wait for interfaces.
         await_link: waits for an interface with a MAC address in a namespace, and returns its name.
+        bridge_ports: returns the number of ports that Docker's gateway bridge has.
         checks_mac: returns whether dockerd fails if a MAC address changes while it sets a link up.
 
     Attributes:
@@ -193,6 +200,7 @@ class Driver:
         name_servers: Callable[[], Awaitable[tuple[str, ...]]],
         group: asyncio.TaskGroup,
         await_link: Callable[[str, str], Awaitable[str]],
+        bridge_ports: Callable[[], Awaitable[int]] = count_bridge_ports,
         checks_mac: Callable[[], bool] = lambda: True,
     ) -> None:
         self.root = Path("/")
@@ -207,6 +215,7 @@ class Driver:
         self._checks_mac = checks_mac
         self._group = group
         self._await_link = await_link
+        self._bridge = GatewayBridge(bridge_ports)
         self._pending: list[_PendingEndpoint] = []
         self._waiting: dict[str, asyncio.Task[None]] = {}
         self._setups: dict[str, _Setup] = {}
@@ -392,6 +401,7 @@ class Driver:
             upstreams=upstreams,
             endpoint_id=endpoint_id,
         )
+        wanted = await self._choose_gateway(pending, wanted, request.get("Options"))
         if task is None:
             attachment = await networks.attach_reserved(wanted, pending.id)
         else:
@@ -409,12 +419,32 @@ class Driver:
         names = {"SrcName": interface, "DstPrefix": name_prefix(pending.interface, endpoint_id)}
         # On a bridged network, the command may begin by rearranging the interface.
         is_bridged = networks.local.by_id[attachment.network_id].overlay.l2
-        if pending.interface or is_bridged or (changes_mac and pending.final_mac):
-            self._setups[endpoint_id] = _Setup(pending.interface, netns)
+        sets_mac = changes_mac and pending.final_mac
+        if pending.interface or is_bridged or sets_mac or wanted.is_overflow:
+            seconds = GATEWAY_SECONDS if wanted.is_overflow else RENAME_SECONDS
+            self._setups[endpoint_id] = _Setup(pending.interface, netns, seconds)
         answer = {"InterfaceName": names, "StaticRoutes": []}
-        expected = networks.expected.of_container(wanted.container_id)
-        own_gateway = any(endpoint.request.outbound for endpoint in expected)
+        own_gateway = wanted.is_overflow or networks.expected.has_outbound(wanted.container_id)
         return {**answer, "DisableGatewayService": own_gateway}
+
+    async def _choose_gateway(
+        self, pending: _PendingEndpoint, wanted: AttachRequest, options: object
+    ) -> AttachRequest:
+        """Add outbound access to a request, if Docker's gateway bridge has no room for it."""
+        networks = pending.networks
+        task = pending.task
+        assigned = task.assigned if task else networks.reservations[pending.id].networks[0]
+        if assigned.network.spec.internal or networks.expected.has_outbound(wanted.container_id):
+            return wanted
+        others = networks.local.external_endpoints(Path(wanted.netns).name)
+        if not await self._bridge.overflows(wanted.endpoint_id, wanted.netns, options, others):
+            return wanted
+        upstreams = wanted.upstreams
+        if not await self._name_servers():
+            containers = self.root / (await self._data_root()).lstrip("/") / "containers"
+            own = containers / wanted.container_id
+            upstreams += await on_disk(inherited_servers, self.root, own)
+        return replace(wanted, outbound=True, is_overflow=True, upstreams=upstreams)
 
     async def _describe_endpoint(self, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """Handle ``EndpointOperInfo`` by making the final changes to a container's interface.
@@ -423,13 +453,14 @@ class Driver:
         container's command.
         """
         endpoint_id = _text(request, "EndpointID")
+        self._bridge.settled(endpoint_id)
         if may_change := self._mac_changes.get(endpoint_id):
             may_change.set()
         await self._edit_hosts_file(endpoint_id, unmap_address)
         setup = self._setups.get(endpoint_id)
         if setup is not None and netns_exists(setup.netns):
             setup.may_begin.set()
-            await wait_for(setup.has_ended, RENAME_SECONDS)
+            await wait_for(setup.has_ended, setup.seconds)
         return {"Value": {}}
 
     async def _edit_hosts_file(
@@ -438,9 +469,7 @@ class Driver:
         networks = self._gate.current
         if networks is None:
             return
-        for attachment in networks.attachments():
-            if attachment.endpoint_id != endpoint_id:
-                continue
+        for attachment in networks.local.index.select([endpoint_id]):
             ip = attachment.ips[0]
             if ip.version == 4:
                 containers = self.root / (await self._data_root()).lstrip("/") / "containers"
@@ -457,7 +486,7 @@ class Driver:
 
         All endpoints of a container share its ID, so none is identified before the others.
         """
-        for sibling in pending.networks.attachments():
+        for sibling in pending.networks.local.index.by_sandbox[Path(netns).name]:
             if sibling.owner is not NetnsOwner.DOCKER or sibling.netns != netns:
                 continue
             if sibling.labels is None:
@@ -501,6 +530,7 @@ class Driver:
         if waiting is not None:
             waiting.cancel()
         networks = self._gate.current
+        self._bridge.settled(endpoint_id)
         if networks is None:
             self._left.append(endpoint_id)
         else:

@@ -45,6 +45,12 @@ async def await_link(netns: str, mac: str) -> str:
     return name
 
 
+def has_default_route(netns: str) -> bool:
+    """Return whether a container has an IPv4 default route. This call blocks."""
+    with in_netns(netns), RouteSocket() as netlink:
+        return any(route.target.prefixlen == 0 for route in netlink.routes(4))
+
+
 def sysctl_names(option: object) -> tuple[str, ...]:
     """Return the sysctls that :data:`SYSCTLS_OPTION` sets, in the form ``ipv6.conf.accept_dad``."""
     return tuple(group + name for group, name in _SYSCTL.findall(str(option)))

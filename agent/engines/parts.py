@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from agent.engines import links, plugin
+from agent.engines import gateways, links, plugin
 from agent.linux.empty_namespaces import empty_namespaces
 from agent.linux.init_process import InitProcess
 from agent.runtime.watcher import NamespaceCheck
@@ -40,6 +40,7 @@ class EngineParts:
         [socket.socket, Mapping[str, plugin.Call]], Coroutine[Any, Any, None]
     ] = plugin.serve
     await_link: Callable[[str, str], Awaitable[str]] = links.await_link
+    bridge_ports: Callable[[], Awaitable[int]] = gateways.count_bridge_ports
     processes: type[InitProcess] = InitProcess
     find_empty: NamespaceCheck = empty_namespaces
 

@@ -146,6 +146,7 @@ class AttachRequest:
         endpoint_id: 64 hex digits. Empty: a new id.
         outbound: the container may get its default route through this network. False if it has one
             already.
+        is_overflow: that route stands in for Docker's gateway bridge, which is nearly full.
         upstreams: name servers for names outside the cluster. Empty: those of the host.
         publish: ports of this host that lead to the container, as ``PUBLISHED:TARGET/PROTOCOL``.
             They are published with the endpoint that has the container's default route.
@@ -170,6 +171,7 @@ class AttachRequest:
     owner: NetnsOwner = NetnsOwner.AGENT
     endpoint_id: str = ""
     outbound: bool = True
+    is_overflow: bool = False
     upstreams: tuple[str, ...] = ()
     publish: tuple[str, ...] = ()
     service: ServiceConfig | None = None
@@ -234,6 +236,7 @@ class Attachment:
     priority: int = 0
     owner: NetnsOwner = NetnsOwner.AGENT
     default_route: bool = False
+    is_overflow: bool = False
     upstreams: tuple[str, ...] = ()
     published: tuple[str, ...] = ()
     service: ServiceConfig | None = None
@@ -288,6 +291,7 @@ class Attachment:
             mac=self.mac,
             addresses=tuple(map(ipaddress.ip_interface, self.addresses)),
             default_route=self.default_route and not self.waiting,
+            yields_route=self.is_overflow,
             mesh_protocols=frozenset(port.rpartition("/")[2] for port in ports),
             names=self.names,
             user_sysctls=frozenset(self.user_sysctls),
@@ -335,6 +339,7 @@ def new_attachment(
         order=max([time.time_ns(), *(other.order + 1 for other in others)]),
         owner=request.owner,
         default_route=not has_route and not network.internal,
+        is_overflow=request.is_overflow,
         upstreams=request.upstreams,
         service=request.service,
         labels=request.labels,

@@ -101,7 +101,8 @@ class ContainerDns:
         """
         has_route = any(own.default_route or own.owner.is_foreign for own in attachments)
         upstreams = []
-        for server in attachments[0].upstreams:
+        source = next((own for own in attachments if own.is_overflow), attachments[0])
+        for server in source.upstreams:
             if any(self._leads_to(attachment, server) for attachment in attachments):
                 upstreams.append(ON_OVERLAY + server)
             elif has_route:

@@ -82,6 +82,10 @@ class ExpectedEndpoints:
     def of_container(self, container_id: str) -> Sequence[TaskEndpoint]:
         return self._containers.get(container_id, ())
 
+    def has_outbound(self, container_id: str) -> bool:
+        """Return whether a container's task asks the agent for outbound access."""
+        return any(endpoint.request.outbound for endpoint in self.of_container(container_id))
+
     def with_address(self, network_id: str, ip: str) -> TaskEndpoint | None:
         """Return the endpoint with an address. If tasks share it, that is the oldest one's."""
         return next(iter(self._by_address.get((network_id, ip), ())), None)

@@ -363,6 +363,15 @@ class LocalNetworks:
     def attachment(self, endpoint_id: str) -> Attachment | None:
         return self.index.by_id.get(endpoint_id)
 
+    def external_endpoints(self, sandbox: str) -> list[Attachment]:
+        """Return a namespace's endpoints on networks that are not internal, unless withdrawn."""
+        external = []
+        for attachment in self.index.by_sandbox[sandbox]:
+            network = self.by_id[attachment.network_id]
+            if not network.overlay.internal and not network.is_withdrawn(attachment.endpoint_id):
+                external.append(attachment)
+        return external
+
     def in_use(self) -> list[LocalNetwork]:
         return list(self.by_id.values())
 

@@ -606,6 +606,18 @@ class Networks:
         # The engine does not know the ingress endpoint, and never detaches it.
         if [other.interface for other in rest] == [INGRESS_INTERFACE]:
             await self.detach_locked(rest[0])
+        elif attachment.is_overflow and attachment.default_route:
+            await self._pass_on_default_route(attachment)
+
+    async def _pass_on_default_route(self, left: Attachment) -> None:
+        """Keep a container's way out while it has another network, as Docker's bridge would."""
+        others = self.local.external_endpoints(left.sandbox)
+        heir = next((other for other in others if other.is_overflow), None)
+        if heir is not None:
+            try:
+                await self._dataplane.settle(self.amend(heir, default_route=True).local_endpoint())
+            except SwarmError as error:
+                log.warning("gateway.lost", container=heir.container_name, reason=str(error))
 
     async def _disconnect(self, network: LocalNetwork, attachment: Attachment) -> None:
         """Undo a complete or partial :meth:`_connect`."""

@@ -180,6 +180,7 @@ def docker_plugin(data: bytes) -> None:
             name_servers=lambda: asyncio.sleep(0, ()),
             group=group,
             await_link=lambda *_: asyncio.sleep(0, "eth0"),
+            bridge_ports=lambda: asyncio.sleep(0, 0),
         )
         source = Source(data, (*TEXTS, *JSON_TEXTS))
         while choice := source.byte():
@@ -215,7 +216,7 @@ def cni(data: bytes) -> None:
         assert answer is None or b"internal error" not in answer, answer
 
     with (
-        patch.object(server, "_has_default_route", lambda _: False),
+        patch.object(server, "has_default_route", lambda _: False),
         patch.object(hostports, "_enable_loopback", lambda *_: None),
     ):
         _with_networks(use)

@@ -14,9 +14,13 @@ import pytest
 from support.docker.engines import Engines, both_orders
 from support.docker.mixed import Mixed
 from support.lab.cluster import PROGRAM
+from support.lab.dns_mirror import ask, mirror
 from support.waiting import eventually
 
+from agent.engines.gateways import SHARED_PORTS
+from agent.linux.bridge_ports import MAX_PORTS
 from agent.member.state import RunDirectory, SavedSession
+from swarm.errors import HostError
 from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until
 
@@ -87,6 +91,85 @@ def test_containers_of_two_engines_and_ours_share_a_network(hosts: Engines, blue
 
 
 @pytest.mark.long
+@contextlib.contextmanager
+def bridge_filled(hosts: Engines, host: str, ports: int) -> Iterator[None]:
+    """Add idle links to Docker's gateway bridge, until it has that many ports."""
+
+    def shell(script: str) -> str:
+        result = hosts.cluster.lab.run(host, "sh", "-ec", script, timeout=300)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    used = int(shell("ip -o link show master docker_gwbridge | wc -l"))
+    link = f"link add veth-idle%g group {ports} master docker_gwbridge type veth"
+    try:
+        shell(f"seq -f '{link}' {used + 1} {ports} | ip -batch -")
+        yield
+    finally:
+        shell(f"ip link delete group {ports}")
+
+
+@pytest.mark.long
+def test_containers_go_past_a_full_gateway_bridge(hosts: Engines, blue: str) -> None:
+    lab, ping = hosts.cluster.lab, f"ping -c1 -W30 {hosts.address('m1')}"
+
+    def docker(command: str) -> str:
+        return hosts.docker("w1", *command.split())
+
+    def way_out(container: str) -> str:
+        docker(f"exec {container} {ping}")
+        route = docker(f"exec {container} ip route get {hosts.address('m1')}").split()
+        return route[route.index("dev") + 1]
+
+    hosts.run("w1", "first", network="blue")
+    with contextlib.ExitStack() as stack:
+        engine = hosts.engines["w1"]
+        resolv_conf = engine.folder / "resolv.conf"
+        stack.callback(resolv_conf.write_text, resolv_conf.read_text())
+        resolv_conf.write_text(f"nameserver {engine.address}\n")
+        stack.enter_context(mirror(lab.state.netns("w1"), engine.address))
+        hosts.cluster.network("green")
+        stack.callback(hosts.cluster.remove_network, "green")
+        stack.callback(hosts.clear)
+        stack.enter_context(bridge_filled(hosts, "w1", SHARED_PORTS - 1))
+        hosts.run("w1", "last", network="blue")
+        hosts.run("w1", "beyond", network="blue")
+        hosts.run("w1", "published", "-p", "8089:8080", network="blue")
+        assert way_out("last") == way_out("published") == "eth1"
+        assert way_out("beyond") == "gw0"
+        netns = engine.process_directory("beyond") / "ns/net"
+        assert ask(netns) == {engine.address}
+        assert hosts.eventually_fetches("m1", f"http://{hosts.address('w1')}:8089/")
+
+        stack.enter_context(bridge_filled(hosts, "w1", MAX_PORTS))
+        docker(f"run --rm --network blue {IMAGE} {ping}")  # Its first packet has a route.
+        with pytest.raises(HostError, match="limit of 1023 ports"):
+            docker(f"run --rm --network blue -p 8090:80 {IMAGE} {ping}")
+        hosts.cluster.swarm(
+            "m1", "service", "create", "--no-resolve-image", "--name", "task", "--network", "blue",
+            "--constraint", "node.role==worker", "--stop-signal", "KILL", "-p", "8091:8080",
+            "--image", IMAGE, "--", "httpd", "-f", "-p", "8080", "-h", "/www",
+        )  # fmt: skip
+        stack.callback(eventually, lambda: docker("ps -aq --filter name=task"), "")
+        stack.callback(hosts.cluster.swarm, "m1", "service", "rm", "task")
+        hosts.page("w1", "beyond", "task")
+        task = docker("ps -q --filter name=task")
+        assert way_out(task) == "gw0"
+        assert hosts.eventually_fetches("m1", f"http://{hosts.address('w1')}:8091/")
+        assert "bypass docker_gwbridge" in hosts.cluster.attempt("m1", "doctor").stdout
+
+        docker("network connect bridge beyond")
+        assert way_out("beyond") == "eth1"
+        docker("network disconnect bridge beyond")
+        lab.kill("w1")
+        assert way_out("beyond") == "gw0"
+        assert ask(netns) == {engine.address}
+        lab.start("w1")
+        docker("network connect green beyond")
+        docker("network disconnect blue beyond")
+        assert way_out("beyond") == way_out(task) == "gw0"
+
+
 def test_options_of_docker_run_and_network_connect(hosts: Engines, blue: str) -> None:
     hosts.cluster.network("six", "--ipv6", "--subnet", "10.9.0.0/24", "--subnet", "fd00:9::/64")
     hosts.cluster.network("inside", "--internal")

@@ -145,7 +145,7 @@ def configure(wanted: ContainerInterface, *, is_new: bool) -> None:
         if wanted.ipv6 and wanted.is_routed:
             requests.append(put_neighbour(index, ROUTER_LINK_LOCAL.ip, wanted.gateway_mac))
         for protocol, metric, routes in (
-            (ROUTE_PROTOCOL, 0, wanted.routes),
+            (ROUTE_PROTOCOL, wanted.metric, wanted.routes),
             (OPTIONS_PROTOCOL, OPTIONS_METRIC + index, wanted.option_routes),
         ):
             requests += _route_requests(routes, entries, protocol, index, metric)

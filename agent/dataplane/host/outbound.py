@@ -37,6 +37,9 @@ from swarm.util.ip import IPAddress, IPNetwork
 IFNAME: Final = "gw0"
 """Name of the outbound interface inside a container. No endpoint uses this name."""
 
+YIELDING_METRIC: Final = 2048
+"""Metric of a default route that gives way to Docker's, which has 0 in IPv4 and 1024 in IPv6."""
+
 _DEFAULT_ROUTE: Final[Mapping[int, IPNetwork]] = {
     4: ipaddress.ip_network("0.0.0.0/0"),
     6: ipaddress.ip_network("::/0"),
@@ -324,6 +327,7 @@ class OutboundAccess:
                 ipaddress.ip_interface((ip, _PREFIX[ip.version])) for ip in addresses
             ),
             routes=frozenset(routes),
+            metric=YIELDING_METRIC if endpoint.yields_route else 0,
             ipv6=len(addresses) > 1,
             gateway_mac=_SHARED_MAC if shares_mac else names.outbound_host_mac(endpoint.id),
             is_managed=endpoint.netns not in unmanaged,

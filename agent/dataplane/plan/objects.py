@@ -247,6 +247,7 @@ class ContainerInterface(KernelObject):
         name, mac, mtu: the interface's name, MAC and MTU.
         addresses: the wanted ones, or all that were observed: users may add their own.
         routes, option_routes: the standard routes, and those added by the network's options.
+        metric: the metric of ``routes``; 0 for the kernel's default.
         ipv6: whether it has an assigned IPv6 address.
         reply_routes: (source, next hop) of replies to clients of the routing mesh.
         udp_replies: whether such replies in UDP get their source address corrected.
@@ -267,6 +268,7 @@ class ContainerInterface(KernelObject):
     addresses: frozenset[IPInterface]
     routes: ContainerRoutes
     ipv6: bool
+    metric: int = 0
     option_routes: ContainerRoutes = frozenset()
     reply_routes: frozenset[tuple[IPAddress, IPAddress]] = frozenset()
     udp_replies: bool = False

@@ -14,6 +14,7 @@ import structlog
 from agent.engines.cni import requests
 from agent.engines.cni.requests import ConnectivityError, Request
 from agent.engines.cni.restarts import RefusedContainers
+from agent.engines.links import has_default_route
 from agent.linux.rtnetlink import RTN_UNICAST, RouteSocket
 from agent.networks import Attachment, AttachRequest, Networks, NetworksGate
 from swarm.errors import (
@@ -194,7 +195,7 @@ async def _attach(networks: Networks, request: AttachRequest) -> Attachment:
                 return attachment
             # The runtime was killed, and starts the container again in another namespace.
             await networks.detach_interface(request.container_id, request.interface)
-    has_route = await asyncio.to_thread(_has_default_route, request.netns)
+    has_route = await asyncio.to_thread(has_default_route, request.netns)
     return await networks.attach(dataclasses.replace(request, outbound=not has_route))
 
 
@@ -229,8 +230,3 @@ def check_interface(
         raise HostError(f"interface {name} lacks the address {', '.join(missing)}")
     if missing := sorted(map(str, routes - reached)):
         raise HostError(f"the container has no route to {', '.join(missing)}")
-
-
-def _has_default_route(netns: str) -> bool:
-    with in_netns(netns), RouteSocket() as netlink:
-        return any(route.target.prefixlen == 0 for route in netlink.routes(4))

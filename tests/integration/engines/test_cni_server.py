@@ -28,7 +28,7 @@ NETNS = "/run/netns/one"
 async def running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[SampleNode, Networks, Path]]:
-    monkeypatch.setattr(server, "_has_default_route", lambda _: False)
+    monkeypatch.setattr(server, "has_default_route", lambda _: False)
     monkeypatch.setattr(hostports, "_enable_loopback", lambda *_: None)
     world, path = SampleNode(tmp_path), tmp_path / "cni.sock"
     async with world.start() as networks:

@@ -148,11 +148,17 @@ def _require_namespaces():
     """Every simulated host can create them."""
 
 
+async def _bridge_ports():
+    """No simulated host fills its gateway bridge."""
+    return 0
+
+
 _ENGINE_PARTS = EngineParts(
     load_docker=engine_client.load_docker,
     root_of=engine_client.root_of,
     serve_driver=engine_client.serve_driver,
     await_link=engine_client.await_link,
+    bridge_ports=_bridge_ports,
     processes=containers.Process,
     find_empty=containers.empty_namespaces,
 )
