@@ -251,7 +251,8 @@ async def serve(
     await server.start()
     started.set()
     try:
-        await server.wait_for_termination()
+        # Cancelling the server's wait_for_termination() would also cancel the wait in stop().
+        await asyncio.get_running_loop().create_future()
     finally:
         try:
             if may_stop is not None:

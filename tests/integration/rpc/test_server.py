@@ -15,7 +15,7 @@ from grpc_health.v1 import health_pb2 as grpc_health_pb2
 
 from manager.rpc.access import Access, Authorize, Caller, Metadata
 from manager.rpc.quota import Quota
-from manager.rpc.server import MAX_REQUEST_BYTES, RpcServer, RpcService
+from manager.rpc.server import MAX_REQUEST_BYTES, RpcServer, RpcService, serve
 from swarm import errors
 from swarm.api.docker.swarmkit import (
     dispatcher_pb2,
@@ -214,3 +214,30 @@ async def test_the_uploads_of_a_worker_are_limited(directory: Path, monkeypatch)
 
 def _never(error: InvariantError) -> None:
     raise AssertionError(error)
+
+
+@pytest.mark.parametrize(
+    ("grace", "duration", "status"), [(60, 0.1, "OK"), (0.1, 60, "UNAVAILABLE")]
+)
+async def test_a_stopping_server_gives_calls_a_grace_period(
+    directory, monkeypatch, grace, duration, status
+):
+    monkeypatch.setattr("manager.rpc.server.STOP_SECONDS", grace)
+
+    class SlowHandler(Handler):
+        async def Check(self, request, caller):  # noqa: N802
+            running.cancel()
+            await asyncio.sleep(duration)
+            return await super().Check(request, caller)
+
+    handler, started = SlowHandler(), asyncio.Event()
+    service = RpcService(descriptor=HEALTH, handler=handler)
+    server = RpcServer(authorize=authorize, on_fatal=pytest.fail).build([service])
+    server.add_insecure_port(f"unix:{directory}/s")
+    running = asyncio.create_task(serve(server, started))
+    await started.wait()
+    async with grpc.aio.insecure_channel(f"unix:{directory}/s") as channel:
+        call = asyncio.create_task(outcome(health_pb2_grpc.HealthStub(channel)))
+        await asyncio.wait({running})
+        assert bool(handler.callers) is (status == "OK")
+        assert (await call)[0] == status
