@@ -25,6 +25,7 @@ from swarm.identity.certs import Credentials, Role, certificates_untrusted, root
 from swarm.identity.keystore import KeyStore, LockedError
 from swarm.model import IssuanceState, NodeAvailability
 from swarm.net.dialer import TlsDialer
+from swarm.net.tls import explain_silence
 from swarm.release import version
 from swarm.util.disk import on_disk
 
@@ -172,7 +173,5 @@ def _explained(dialer: TlsDialer, target: str) -> Iterator[None]:
             if dial_error is not None:
                 raise dial_error from error
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-            raise DeadlineError(
-                f"no answer from {target}: is the address right, and 2377/tcp open?"
-            ) from error
+            raise DeadlineError(explain_silence(target)) from error
         raise manager_error(error, target) from error

@@ -315,7 +315,8 @@ class TlsConnection(RelayConnection):
         return False
 
     def _paced_step(self) -> None:
-        if not self._failed and not self.transport.is_closing():
+        # If adopt() is cancelled, uvloop closes the transport without marking it as closing.
+        if not (self._failed or self._aborted or self.transport.is_closing()):
             self.transport.resume_reading()
             self._continue_handshake()
 

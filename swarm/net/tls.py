@@ -246,7 +246,7 @@ def explain(fault: TlsFault, target: str, server_name: str | None, error: BaseEx
         TlsFault.REFUSED: f"connection refused by {target}: no manager listens there",
         TlsFault.UNREACHABLE: f"cannot reach {target}: {_text(error)}",
         TlsFault.UNRESOLVED: f"cannot resolve the host name in {target}: {_text(error)}",
-        TlsFault.TIMEOUT: f"no answer from {target}: is the address right, and 2377/tcp open?",
+        TlsFault.TIMEOUT: explain_silence(target),
         TlsFault.RESET: f"{target} closed the connection during the handshake",
         TlsFault.NOT_TLS: f"{target} does not speak TLS: it is not a swarm manager",
         TlsFault.INVALID: f"the certificate of {target} cannot be used: {_text(error)}",
@@ -260,6 +260,12 @@ def explain(fault: TlsFault, target: str, server_name: str | None, error: BaseEx
         "it belongs to another cluster, or has expired",
         TlsFault.PROTOCOL: f"the TLS handshake with {target} failed: {_text(error)}",
     }[fault]
+
+
+def explain_silence(target: str) -> str:
+    """Describe a connection to ``host:port`` that got no answer, and suggest what to check."""
+    _, _, port = target.rpartition(":")
+    return f"no answer from {target}: is the address right, and {port}/tcp open?"
 
 
 def _text(error: BaseException) -> str:

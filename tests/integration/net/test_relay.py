@@ -11,15 +11,17 @@ import ssl
 import weakref
 from collections.abc import Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import uvloop
 from support.security.certificates import MANAGER, WORKER, Cluster
 from support.waiting import until
 
 from swarm.identity.certs import Role
 from swarm.net.relay import WRITE_HIGH, RelayConnection, TlsConnection, relay
-from swarm.net.tls import classify, client_context, server_context
+from swarm.net.tls import TlsFault, classify, client_context, explain, server_context
 
 MIB = 1 << 20
 
@@ -308,3 +310,30 @@ async def test_half_open_connection_still_gets_its_answer(pairs: Pairs) -> None:
     pairs.right.close()
     assert await loop.sock_recv(pairs.left, 100) == b"answer"
     assert await task is False
+
+
+def test_a_paced_handshake_ends_with_its_cancelled_connection(cluster):
+    async def cancel_after(iterations):
+        steps = []
+        pacer = SimpleNamespace(add=steps.append)
+        server = TlsConnection(contexts(cluster)[1], server_side=True, pacer=pacer)
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            far = socket.create_connection(listener.getsockname())
+            near, _ = listener.accept()
+        with near, far:
+            far.send(b"\x16")
+            adopting = asyncio.create_task(server.adopt(near))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            adopting.cancel()
+            await asyncio.wait({adopting})
+            server.abort()
+            for step in steps:
+                step()
+        return len(steps)
+
+    assert sum(uvloop.run(cancel_after(iterations)) for iterations in range(8))
+
+
+def test_a_timeout_names_the_port_that_was_dialled():
+    assert " 4567/tcp" in explain(TlsFault.TIMEOUT, "[2001:db8::1]:4567", None, TimeoutError())
