@@ -13,9 +13,7 @@ import grpc
 import grpc.aio
 
 from agent.api.errors import Context
-from agent.member.manager_client import explain_outage
-from swarm.contract import MANAGER_SOCKET
-from swarm.net import grpc_options
+from agent.member.manager_client import explain_outage, open_channel
 from swarm.net.grpc_errors import explain
 from swarm.net.grpc_streams import copy_responses
 
@@ -61,13 +59,6 @@ START_POLL_SECONDS: Final = 0.1
 CLOSE_GRACE: Final = 1.0
 """Grace period for pending calls when a failed channel is closed, in seconds."""
 
-IDLE_SECONDS: Final = 30
-"""Idle timeout of the channel to the manager, in seconds.
-
-The timeout also stops a replaced channel, which keeps reconnecting for as long as a traceback
-refers to one of its calls.
-"""
-
 _CREATE_NETWORK: Final = "/docker.swarmkit.v1.Control/CreateNetwork"
 _Forward: TypeAlias = Callable[[], Awaitable[bytes]]
 
@@ -91,7 +82,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
         is_starting: Callable[[], bool] = lambda: False,
         create_network: Callable[[_Forward], Awaitable[bytes]] = lambda forward: forward(),
     ) -> None:
-        self._target = f"unix:{run_dir / MANAGER_SOCKET}"
+        self._run_dir = run_dir
         self._require_manager = require_manager
         self._problem = problem
         self._is_starting = is_starting
@@ -157,10 +148,8 @@ class ManagerProxy(grpc.GenericRpcHandler):
             channel = await self._usable_channel()
             if not self._is_starting() or time.monotonic() >= deadline:
                 return channel
-            if channel is self._channel:  # otherwise, a concurrent call has closed it
-                state = channel.get_state(try_to_connect=True)
-                if state is grpc.ChannelConnectivity.READY:
-                    return channel
+            if channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY:
+                return channel
             await asyncio.sleep(START_POLL_SECONDS)
 
     async def _usable_channel(self) -> grpc.aio.Channel:
@@ -170,14 +159,10 @@ class ManagerProxy(grpc.GenericRpcHandler):
         """
         self._require_manager()
         old = self._channel
-        if old is not None and old.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-            return old
-        options = (
-            *grpc_options.client(),
-            *grpc_options.OWN_CONNECTIONS,
-            *grpc_options.idle(IDLE_SECONDS),
-        )
-        new = self._channel = grpc.aio.insecure_channel(self._target, options=options)
-        if old is not None:
+        if old is not None and old.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            self._channel = None
             await old.close(CLOSE_GRACE)
-        return new
+        # Nothing is awaited from here on, or a concurrent call could close the returned channel.
+        if self._channel is None:
+            self._channel = open_channel(self._run_dir)
+        return self._channel

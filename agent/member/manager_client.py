@@ -37,6 +37,7 @@ from swarm.docker.jobs import job_size
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import JobStatus, NodeAvailability, Service, Task
 from swarm.net import grpc_options
+from swarm.net.grpc_errors import is_connection_failure
 from swarm.reports.facts import Facts
 from swarm.reports.job_health import failure_of, is_scheduled
 from swarm.reports.stalls import Part, Stall
@@ -51,7 +52,12 @@ STALLS_TIMEOUT: Final = 4.0
 EVACUATION_TIMEOUT: Final = 300.0
 """Maximum time that leaving waits for images to be copied, in seconds. Clients wait for 600."""
 
-_OPTIONS: Final = grpc_options.client(grpc_options.UNLIMITED)
+IDLE_SECONDS: Final = 30
+"""Idle timeout of a channel to the manager, in seconds.
+
+The timeout also stops a closed channel, which keeps reconnecting for as long as a traceback refers
+to one of its calls.
+"""
 
 # The texts that dockerd uses for these cases.
 LEAVING: Final = (
@@ -98,7 +104,7 @@ class ManagerClient:
 
     def __init__(self, run_dir: Path, problem: Callable[[], str] = str) -> None:
         self._problem = problem
-        self._target = f"unix:{run_dir / MANAGER_SOCKET}"
+        self._run_dir = run_dir
 
     async def unlock_key(self) -> bytes:
         """Return the key that unlocks this manager, which is empty if autolock is off."""
@@ -255,7 +261,7 @@ class ManagerClient:
 
     @contextlib.asynccontextmanager
     async def _channel(self) -> AsyncIterator[Any]:
-        async with grpc.aio.insecure_channel(self._target, options=_OPTIONS) as channel:
+        async with open_channel(self._run_dir) as channel:
             try:
                 yield channel
             except grpc.aio.AioRpcError as error:
@@ -264,13 +270,20 @@ class ManagerClient:
                 raise manager_error(error, "of this node") from error
 
 
+def open_channel(run_dir: Path) -> grpc.aio.Channel:
+    """Open a channel to this node's manager process."""
+    options = (*grpc_options.client(), *grpc_options.idle(IDLE_SECONDS))
+    return grpc.aio.insecure_channel(f"unix:{run_dir / MANAGER_SOCKET}", options=options)
+
+
 def explain_outage(error: grpc.aio.AioRpcError, problem: str) -> str:
     """Return why this node's manager did not answer a call, or an empty string if it did.
 
     ``problem`` is the status that the manager has reported. A failing manager still ends its calls,
     but their errors do not include the cause.
     """
-    if error.code() not in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}:
+    is_unanswered = error.code() in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}
+    if not (is_unanswered or is_connection_failure(error)):
         return ""
     if not problem and any(key == FROM_MANAGER_KEY for key, _ in error.trailing_metadata() or ()):
         return ""

@@ -92,7 +92,6 @@ class ContentStore:
 def open_store(socket: Path, namespace: str) -> Iterator[ContentStore]:
     options = (
         *grpc_options.client(),
-        *grpc_options.OWN_CONNECTIONS,
         ("grpc.default_authority", "localhost"),
     )
     with grpc.insecure_channel(f"unix:{socket}", options=options) as channel:

@@ -28,7 +28,7 @@ class HostSockets:
 
     def engine(self) -> Path:
         """Return the engine's socket or, if the agent names none, the slower one of our proxy."""
-        options = (*grpc_options.client(), *grpc_options.OWN_CONNECTIONS)
+        options = grpc_options.client()
         with (
             contextlib.suppress(grpc.RpcError),
             grpc.insecure_channel(f"unix:{self._run_dir / DAEMON_SOCKET}", options) as channel,

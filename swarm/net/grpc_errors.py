@@ -53,6 +53,11 @@ def _transport_failure(error: Any, peer: str) -> str:
     return ""
 
 
+def is_connection_failure(error: Any) -> bool:
+    """Return whether a call failed with its connection, for which gRPC has several statuses."""
+    return error.code() in _CONNECTION_CODES and bool(_transport_failure(error, "the server"))
+
+
 def explain(error: Any, peer: str) -> str:
     """Return a user-facing message for a failed gRPC call. ``peer`` names the server."""
     details: str = error.details() or error.code().name.lower().replace("_", " ")

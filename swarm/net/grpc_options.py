@@ -12,7 +12,10 @@ UNLIMITED: Final = MAX_MESSAGE
 """The largest message size that gRPC accepts."""
 
 OWN_CONNECTIONS: Final[Options] = (("grpc.use_local_subchannel_pool", 1),)
-"""gRPC options that disable connection sharing, so that a new channel uses new credentials."""
+"""gRPC options that disable connection sharing.
+
+A new channel would otherwise inherit the credentials and failed attempts of an earlier one.
+"""
 
 ACCEPT_PINGS: Final[Options] = (
     ("grpc.keepalive_permit_without_calls", 1),
@@ -67,5 +70,10 @@ def idle(seconds: int) -> Options:
 
 
 def client(limit: int = MAX_MESSAGE) -> Options:
-    """Return the standard gRPC channel options: quick reconnects and no HTTP proxy."""
-    return (*message_limits(limit, limit), *reconnect(), ("grpc.enable_http_proxy", 0))
+    """Return the standard channel options: own connections, quick reconnects, no HTTP proxy."""
+    return (
+        *message_limits(limit, limit),
+        *OWN_CONNECTIONS,
+        *reconnect(),
+        ("grpc.enable_http_proxy", 0),
+    )

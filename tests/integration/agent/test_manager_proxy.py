@@ -11,6 +11,7 @@ import pytest
 from support.waiting import until
 
 from agent.api.proxy import ManagerProxy
+from agent.member.manager_client import explain_outage
 from swarm.contract import MANAGER_SOCKET
 
 SERVICE, METHOD = "docker.swarmkit.v1.Control", "ListNodes"
@@ -96,11 +97,45 @@ async def test_calls_and_streams_name_the_problem_of_the_manager(tmp_path):
         await agent.stop(None)
 
 
+async def test_a_call_never_gets_a_channel_that_another_has_closed(tmp_path):
+    async def fail(channel):
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await channel.unary_unary(f"/{SERVICE}/{METHOD}")(b"")
+        assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+
+    proxy = ManagerProxy(tmp_path, lambda: None, str)
+    first = await proxy._connect()
+    await fail(first)
+    close = first.close
+
+    async def close_while_other_calls_fail(grace):
+        for _ in range(2):
+            await fail(await proxy._connect())
+        await close(grace)
+
+    first.close = close_while_other_calls_fail
+    await fail(await proxy._connect())
+    await proxy.close()
+
+
+@pytest.mark.parametrize(
+    ("code", "text", "is_outage"),
+    [
+        ("UNKNOWN", "Stream removed", True),
+        ("INTERNAL", "Received RST_STREAM with error code 2", True),
+        ("UNKNOWN", "update out of sequence", False),
+    ],
+)
+def test_a_lost_connection_is_an_outage_whatever_its_status(code, text, is_outage):
+    error = grpc.aio.AioRpcError(grpc.StatusCode[code], None, None, text)
+    assert bool(explain_outage(error, "")) is is_outage
+
+
 @pytest.mark.long
 async def test_replaced_channels_stop_connecting_without_a_garbage_collection(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("agent.api.proxy.IDLE_SECONDS", 1)
+    monkeypatch.setattr("agent.member.manager_client.IDLE_SECONDS", 1)
     attempts = []
 
     def hang_up(_, writer):
