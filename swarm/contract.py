@@ -66,6 +66,7 @@ FETCHING_PREFIX: Final = "fetching the image: "
 ENGINE_WARNING: Final = "; the engine warns: "
 """Precedes each of the engine's warnings about a container, in its task's status message."""
 
+TOKEN_NEEDED: Final = "A valid join token is necessary to join this cluster"  # noqa: S105
 NOT_LOCKED: Final = "swarm is not locked"
 WRONG_UNLOCK_KEY: Final = "swarm could not be unlocked: invalid key provided"
 """Docker's errors for an unlock request. Its API has a status code for each."""

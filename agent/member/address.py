@@ -25,6 +25,16 @@ from swarm.util.ip import IPAddress
 
 MAX_TEXT: Final = 280
 
+_RULES: Final = {
+    "listen": "listen address must be an IP address or network interface"
+    " (with optional port number)",
+    "advertise": "advertise address must be a non-zero IP address or network interface"
+    " (with optional port number)",
+    "data path": "data path address must be a non-zero IP address or network interface"
+    " (without a port number)",
+}
+"""The words with which dockerd refuses each kind of address."""
+
 _GUEST_PREFIXES: Final = ("docker", "br-", "veth", "virbr", "cni", "podman")
 """Prefixes of interface names that suggest containers or VMs, but that an uplink may also have."""
 
@@ -111,7 +121,7 @@ class Addresses:
     def local_manager(self) -> str:
         """The ``ip:port`` at which this node reaches its own manager.
 
-        This is a local address, because many NAT gateways do not support hairpinning.
+        The advertised address and port may be forwarded only for other hosts.
         """
         _, port = split_host_port(self.listen)
         return join_address(self.listen_host or self.local_advertise, port)
@@ -159,7 +169,7 @@ def resolve(
             this host lacks.
         PreconditionError: there is no address to choose, or more than one.
     """
-    listen_host, listen_port = split_host_port(listen or "0.0.0.0")
+    listen_host, listen_port = _split(listen or "0.0.0.0", "listen", MANAGER_PORT)
     listen_ip, listen_interface = _find(listen_host, "listen", host)
     if not (listen_ip.is_unspecified or interface_of(listen_ip, host)):
         raise InvalidArgumentError(
@@ -168,7 +178,7 @@ def resolve(
         )
     advertise_port = listen_port
     if advertise:
-        advertise_host, advertise_port = split_host_port(advertise, listen_port)
+        advertise_host, advertise_port = _split(advertise, "advertise", listen_port)
         advertise_ip, advertise_interface = _find(advertise_host, "advertise", host)
     elif listen_ip.is_unspecified:
         advertise_ip = route or _only(host)
@@ -183,7 +193,7 @@ def resolve(
 
     def behind_nat(ip: IPAddress, what: str, *likely: IPAddress | None) -> str:
         if ip.is_unspecified:
-            raise InvalidArgumentError(f"{what} address must be a non-zero IP address")
+            raise InvalidArgumentError(f"{_RULES[what]}: other nodes cannot reach {ip}")
         if interface_of(ip, host):
             return ""
         return str(local_address(ip, what, host, (*likely, route_to(ip))))
@@ -239,6 +249,13 @@ def local_address(
     return candidates[0].ip
 
 
+def _split(text: str, what: str, default_port: int) -> tuple[str, int]:
+    try:
+        return split_host_port(text, default_port)
+    except InvalidArgumentError as error:
+        raise InvalidArgumentError(f"{_RULES[what]}: {error}") from error
+
+
 def _find(text: str, what: str, host: Sequence[HostAddress]) -> tuple[IPAddress, str]:
     """Resolve an IP address or interface name to an address and the interface name, if given."""
     ip = _parse_ip(text)
@@ -247,12 +264,13 @@ def _find(text: str, what: str, host: Sequence[HostAddress]) -> tuple[IPAddress,
     candidates = preferred([entry for entry in host if entry.interface == text])
     if not candidates:
         raise InvalidArgumentError(
-            f"the {what} address {text!r} is neither an IP address nor an interface with an address"
+            f"{_RULES[what]}: {text!r} is neither an IP address nor an interface with an address"
         )
     if len(candidates) > 1:
+        one, other = candidates[0].ip, candidates[1].ip
         raise PreconditionError(
-            f"interface {text} has more than one address ({candidates[0].ip} and "
-            f"{candidates[1].ip}): give the {what} address itself"
+            f"interface {text} has more than one IPv{one.version} address ({one} and {other}): "
+            f"give the {what} address itself"
         )
     return candidates[0].ip, text
 

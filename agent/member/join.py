@@ -20,6 +20,7 @@ import structlog
 from agent.lifecycle.supervision import cancel
 from agent.member.address import split_host_port
 from agent.member.certificate import fetch_root, request_certificate
+from swarm.contract import TOKEN_NEEDED
 from swarm.errors import (
     DeadlineError,
     InvalidArgumentError,
@@ -29,7 +30,7 @@ from swarm.errors import (
     UnavailableError,
 )
 from swarm.identity.certs import ROOT_NAME, Credentials, Role, verify_chain
-from swarm.identity.token import JoinToken, matches_root
+from swarm.identity.token import JoinToken, TokenError, matches_root
 from swarm.model import NodeAvailability
 from swarm.net.dialer import DialError, TlsDialer
 from swarm.net.sockets import join_address
@@ -49,6 +50,8 @@ def manager_addresses(remotes: Sequence[str]) -> list[str]:
         raise InvalidArgumentError("at least one manager address is needed to join a swarm")
     if len(remotes) > MAX_MANAGERS:
         raise InvalidArgumentError(f"there are more than {MAX_MANAGERS} manager addresses")
+    if not all(remotes):
+        raise InvalidArgumentError('invalid remoteAddr "": invalid empty address')
     return [join_address(*split_host_port(remote)) for remote in remotes]
 
 
@@ -80,6 +83,8 @@ async def join(
         SwarmError: the token is wrong, or no manager can be reached; the text has the reason for
             each.
     """
+    if not token_text:
+        raise TokenError(f"{TOKEN_NEEDED}: 'swarm join-token worker' on a manager prints one")
     token = JoinToken.parse(token_text)
     errors: list[SwarmError] = []
     for target in manager_addresses(remotes):
@@ -104,8 +109,9 @@ async def _join(
         root = await fetch_root(channel, dialer, target)
     if not matches_root(token, root):
         raise PermissionDeniedError(
-            f"the join token does not belong to the cluster at {target} "
-            "(the cluster's certificate does not match the token)"
+            f"remote CA does not match fingerprint. Expected: {int(token.digest, 36):064x}. "
+            f"The join token does not belong to the cluster at {target}: "
+            "run 'swarm join-token worker' there"
         )
     dialer.reload(Credentials(root_pem=root))
     node_id, cert_pem, key_pem = await _request(dialer, target, token, availability)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import ipaddress
 from dataclasses import dataclass, field
+from typing import Final
 
 from swarm.errors import InvalidArgumentError
 from swarm.identity.certs import Credentials
 from swarm.model import NodeAvailability
 from swarm.util.durations import HOUR
+
+_DEFAULT_SUBNET_SIZE: Final = 24
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,22 +74,29 @@ class ClusterOptions:
         """
         if self.data_path_port and not 1024 <= self.data_path_port <= 49151:
             raise InvalidArgumentError(
-                f"data path port {self.data_path_port} is not between 1024 and 49151 "
-                "(or 0 for the default)"
+                f"Datapath port number is not in valid range (1024-49151) : {self.data_path_port}"
             )
         if self.subnet_size and not self.default_address_pools:
             raise InvalidArgumentError(
                 "--default-addr-pool-mask-length needs a --default-addr-pool"
             )
         if self.subnet_size > 29:
-            raise InvalidArgumentError(f"subnets of /{self.subnet_size} are too small: at most /29")
+            raise InvalidArgumentError(
+                f"subnet size is out of range: {self.subnet_size}; use at most 29"
+            )
+        size = self.subnet_size or _DEFAULT_SUBNET_SIZE
         for pool in self.default_address_pools:
             try:
-                ipaddress.ip_network(pool, strict=False)
+                network = ipaddress.ip_network(pool, strict=False)
             except ValueError as error:
                 raise InvalidArgumentError(
                     f"default address pool {pool!r} is not a subnet: give one such as 10.20.0.0/16"
                 ) from error
+            if network.version == 4 and network.prefixlen > size:
+                raise InvalidArgumentError(
+                    f'invalid CIDR: "{pool}". Subnet size is too small for pool: {size}; '
+                    "use a larger pool, or raise --default-addr-pool-mask-length"
+                )
         if 0 < self.cert_expiry_ns < HOUR:
             raise InvalidArgumentError("node certificates must be valid for at least an hour")
 

@@ -12,6 +12,7 @@ from manager.clock import utc
 from manager.cluster.cluster import certificate_validity
 from manager.cluster.nodes import create_node, issued_certificate
 from manager.store import Transaction
+from swarm.contract import TOKEN_NEEDED
 from swarm.errors import InvalidArgumentError, NotFoundError
 from swarm.identity.authority import SigningCA
 from swarm.identity.certs import PeerIdentity, Role
@@ -50,9 +51,7 @@ def issue_node_certificate(
     role = role_of_token(cluster.root_ca, token)
     if role is None:
         reason = _why_invalid(cluster.root_ca, token)
-        raise InvalidArgumentError(
-            f"a valid join token is necessary to join this cluster: {reason}"
-        )
+        raise InvalidArgumentError(f"{TOKEN_NEEDED}: {reason}")
     certificate = sign_node_certificate(cluster, new_id, role, csr, tx.now)
     return create_node(tx, certificate, availability).id
 

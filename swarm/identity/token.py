@@ -59,7 +59,7 @@ class JoinToken:
         match = _FORMAT.fullmatch(unwrap(text))
         if match is None or int(match["digest"], 36) >= 1 << 256:
             raise TokenError(
-                "this is not a join token: it must have the form SWMTKN-1-DIGEST-SECRET, "
+                "invalid join token: it must have the form SWMTKN-1-DIGEST-SECRET, "
                 f"with {DIGEST_LENGTH} and {SECRET_LENGTH} characters; was it cut off?"
             )
         fips, digest, secret = match.groups()

@@ -40,6 +40,6 @@ def parse_unlock_key(text: str) -> bytes:
         key = b""
     if len(key) != KEY_BYTES or format_unlock_key(key) != text:
         raise InvalidArgumentError(
-            f"this is not an unlock key: it must be {PREFIX} and 43 characters; was it cut off?"
+            f"invalid key string: an unlock key is {PREFIX} and 43 characters; was it cut off?"
         )
     return key

@@ -85,7 +85,7 @@ def test_leave_rotate_rejoin(spare: Mixed) -> None:
     assert new != old
     refused = engine.attempt("swarm", "join", "--token", old, "192.0.2.1:2377")
     assert refused.returncode == 1
-    assert "a valid join token is necessary to join this cluster" in refused.stderr
+    assert "A valid join token is necessary to join this cluster" in refused.stderr
     wait_until(
         lambda: (
             {each.id: each.status.state for each in _all(spare)}[node] == types_pb2.NODE_STATE_DOWN

@@ -48,6 +48,7 @@ def test_token_of_another_cluster(cluster: Cluster, token: str) -> None:
     parts = token.split("-")
     digest = ("1" if parts[2][0] == "0" else "0") + parts[2][1:]
     error = join(cluster, "-".join([*parts[:2], digest, parts[3]]), "192.0.2.1")
+    assert "remote CA does not match fingerprint" in error
     assert "does not belong to the cluster" in error
 
 

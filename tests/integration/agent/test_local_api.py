@@ -104,7 +104,7 @@ async def test_info_outside_a_cluster(tmp_path: Path) -> None:
             "Init",
             local_pb2.InitRequest(advertise_addr="127.0.0.1", data_path_port=80),
             grpc.StatusCode.INVALID_ARGUMENT,
-            "data path port 80",
+            "Datapath port number is not in valid range (1024-49151) : 80",
         ),
         (
             "Init",

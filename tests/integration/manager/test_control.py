@@ -32,7 +32,7 @@ class TestJoin:
         wrong = swarm.worker_token[:-1] + ("0" if swarm.worker_token[-1] != "0" else "1")
         code, text = await code_of(engine.join(wrong))
         assert code == "INVALID_ARGUMENT"
-        assert "a valid join token is necessary to join this cluster" in text
+        assert "A valid join token is necessary to join this cluster" in text
         assert len(swarm.view.nodes) == 1
 
     async def test_empty_requests_and_unknown_nodes(self, swarm: Any, code_of: Code) -> None:

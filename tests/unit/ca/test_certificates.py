@@ -102,8 +102,8 @@ def test_a_stranger_joins_with_a_token() -> None:
 @pytest.mark.parametrize(
     ("token", "message"),
     [
-        ("", "not a join token"),
-        ("abc", "not a join token"),
+        ("", "invalid join token"),
+        ("abc", "invalid join token"),
         (new_root_ca(new_root(NOW), secrets.token_bytes).join_tokens.worker, "another cluster"),
         (new_root_ca(ROOT, secrets.token_bytes).join_tokens.worker, "replaced by a newer token"),
     ],

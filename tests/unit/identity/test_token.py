@@ -75,7 +75,7 @@ def test_new_tokens_match_only_their_root(pem: bytes, raw: bytes, fips: bool) ->
     ],
 )
 def test_other_texts_are_rejected(text: str) -> None:
-    with pytest.raises(TokenError, match="not a join token") as caught:
+    with pytest.raises(TokenError, match="invalid join token") as caught:
         JoinToken.parse(text)
     assert SECRET not in str(caught.value)
 

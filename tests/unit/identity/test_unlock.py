@@ -41,6 +41,6 @@ def test_new_keys_are_random() -> None:
     ],
 )
 def test_other_texts_are_rejected(text: str) -> None:
-    with pytest.raises(InvalidArgumentError, match="not an unlock key") as caught:
+    with pytest.raises(InvalidArgumentError, match="invalid key string") as caught:
         parse_unlock_key(text)
     assert TEXT[20:40] not in str(caught.value)
