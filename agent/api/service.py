@@ -46,7 +46,9 @@ class LocalService:
 
     # -- this node ---------------------------------------------------------------------------
 
-    async def Info(self, _: local_pb2.InfoRequest, __: Context) -> local_pb2.InfoResponse:
+    async def Info(self, request: local_pb2.InfoRequest, _: Context) -> local_pb2.InfoResponse:
+        if request.await_start:
+            await self._member.wait_for_start()
         log_kind = await self._member.log_kind()
         return self._describe(log_kind)
 
@@ -63,6 +65,9 @@ class LocalService:
             version=version(),
             hostname=member.settings.node_name,
             lifecycle=local_pb2.NodeLifecycle.Value(f"NODE_LIFECYCLE_{member.lifecycle.name}"),
+            local_node_state=local_pb2.NodeLifecycle.Value(
+                f"NODE_LIFECYCLE_{member.local_node_state.name}"
+            ),
             error=member.error,
             problem=member.problem,
             engine=str(find_engine(member.settings.engine) or ""),
@@ -169,6 +174,12 @@ class LocalService:
     async def Leave(self, request: local_pb2.LeaveRequest, _: Context) -> local_pb2.LeaveResponse:
         await self._member.leave(force=request.force)
         return local_pb2.LeaveResponse()
+
+    async def AwaitLeave(
+        self, request: local_pb2.AwaitLeaveRequest, _: Context
+    ) -> local_pb2.AwaitLeaveResponse:
+        await self._member.wait_for_leave(request.node_id)
+        return local_pb2.AwaitLeaveResponse()
 
     # -- containers --------------------------------------------------------------------------
 

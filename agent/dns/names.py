@@ -277,6 +277,10 @@ class NameTable:
         self._networks.pop(network_id, None)
         self.version += 1
 
+    def clear(self) -> None:
+        self._networks.clear()
+        self.version += 1
+
     def put(self, network_id: str, endpoint_id: str, record: NameRecord) -> None:
         """Add or replace an endpoint's record."""
         network = self._networks.setdefault(network_id, _Network(network_id))

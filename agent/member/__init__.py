@@ -3,6 +3,7 @@
 Start with ``member``, then read ``running``.
 
 - ``member``: :class:`Member`, which handles restarts, role changes and leaving.
+- ``membership``: the state that ends when the node leaves.
 - ``admission``: creates, restores or joins a cluster.
 - ``recovery``: applies the options of ``init --force-new-cluster``.
 - ``running``: runs the session, networks, tasks and gossip while the node is in a cluster.

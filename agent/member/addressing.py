@@ -36,7 +36,7 @@ async def set_addresses(member: Member, options: AddressOptions) -> MemberInfo:
                     "nothing to change: use --advertise-addr, --data-path-addr or --listen-addr"
                 )
             info = await with_addresses(member, member.info, options)
-        elif member.damage:
+        elif member.membership.damage:
             managers = member.other_managers()
             manager = managers[0] if managers else ""
             info = await member.state_dir.rebuild(await choose_addresses(options, manager))
@@ -94,7 +94,7 @@ async def _follow_once(member: Member, info: MemberInfo) -> bool:
         if is_only_node is None and fallback.listen != info.addresses.listen:
             # The manager cannot answer until it has an address to listen on.
             await move(member, on_loopback)
-            member.address_problem = problem
+            member.membership.address_problem = problem
             info = on_loopback
             is_only_node = await _is_only_node(member)
         if is_only_node:
@@ -103,7 +103,7 @@ async def _follow_once(member: Member, info: MemberInfo) -> bool:
             wanted = on_loopback
     if wanted != info:
         await move(member, wanted)
-    member.address_problem = problem
+    member.membership.address_problem = problem
     member.changes.notify()
     return wanted == info and follow.is_settled(addresses, host)
 
@@ -120,7 +120,7 @@ async def _is_only_node(member: Member) -> bool | None:
 def address_warning(member: Member) -> Problem | None:
     """Return a warning if this is the swarm's only node, and works without a lost address."""
     info = member.info
-    if info is None or info.suspended is None or member.address_problem:
+    if info is None or info.suspended is None or member.membership.address_problem:
         return None
     return follow.loopback_warning(info.suspended, info.addresses)
 
@@ -147,8 +147,8 @@ async def move(member: Member, info: MemberInfo) -> None:
     member.state_dir.learn_nat_problem("")
     await member.state_dir.save(info)
     member.info = info
-    member.damage = ""
-    member.address_problem = ""
+    member.membership.damage = ""
+    member.membership.address_problem = ""
     is_same_manager = old is not None and _of_manager(old) == _of_manager(info)
     if member.manager is not None and not is_same_manager:
         await member.manager.reconfigure()

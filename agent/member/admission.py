@@ -147,6 +147,7 @@ async def _force_new_cluster(member: Member, options: AddressOptions) -> MemberI
         await move(member, info)
         await member.start_manager(key).ready(START_TIMEOUT)
     finally:
+        member.expect_session()
         member.start_running()
         config = await member.state_dir.load_manager_config()
         await member.state_dir.save_manager_config({**config, "force_new_cluster": False})
@@ -236,8 +237,8 @@ def _refuse_during_migration(member: Member) -> None:
 @contextlib.asynccontextmanager
 async def _all_or_nothing(member: Member) -> AsyncIterator[None]:
     """Require an empty state directory, and undo the enclosed init or join if it fails."""
-    if member.damage:
-        raise PreconditionError(member.damage)
+    if member.membership.damage:
+        raise PreconditionError(member.membership.damage)
     await member.state_dir.require_unused()
     try:
         yield

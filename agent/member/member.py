@@ -26,6 +26,7 @@ from agent.member.cleanup import remove_dataplane
 from agent.member.join import manager_addresses
 from agent.member.manager import ManagerProcess, current_config, join_config, stop_orphan
 from agent.member.manager_client import ClusterStatus
+from agent.member.membership import Membership
 from agent.member.parts import MEMBER_PARTS, MemberParts
 from agent.member.running import Companion, RunningMember
 from agent.member.state import MemberInfo, RunDirectory, StateDirectory
@@ -71,6 +72,8 @@ REJOIN_PAUSE: Final = 2.0
 It is long enough for a demotion to reach this node first.
 """
 
+FIRST_SESSION_TIMEOUT: Final = 20.0
+"""Seconds after a node's start in which ``docker info`` waits for its session, as on dockerd."""
 UNLOCK_TIMEOUT: Final = 3.0
 """How long ``swarm unlock`` waits for the node to become active, in seconds."""
 RECONNECT_TIMEOUT: Final = 30.0
@@ -93,6 +96,9 @@ NOT_MANAGER: Final = (
     "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. "
     "Please run this command on a manager node or promote the current node to a manager."
 )
+LEAVING_LOCKED: Final = (
+    "Swarm is encrypted and locked. Please unlock it first or use `--force` to ignore this message."
+)
 
 LOCKED: Final = "this manager is locked: run 'swarm unlock' and enter its unlock key"
 
@@ -100,7 +106,7 @@ log = structlog.get_logger(component="member")
 
 
 class Lifecycle(Enum):
-    """State of this node as ``swarm info`` shows it; dockerd calls it ``LocalNodeState``."""
+    """State of this node as ``swarm info`` shows it. It is active only during a session."""
 
     INACTIVE = "inactive"
     PENDING = "pending"
@@ -118,16 +124,15 @@ class Member:
     :mod:`agent.member.addressing` moves it to new addresses.
 
     Attributes:
+        membership: the state that ends when the node leaves its cluster.
         manager: this node's manager process, or None on a worker.
         running: the session, networks and gossip. None outside a cluster, and between a failure and
             the next attempt.
         engine: the host's container engine.
         ready: set once requests can be served.
-        damage: why the stored membership cannot be read, or empty if it can.
         migration: the notice to show while ``swarm migrate`` is unfinished, or empty.
         min_timeout: the minimum timeout for each step of entering a swarm during a migration, in
             seconds.
-        address_problem: an error message if the host has lost one of the node's addresses.
         crash_problem: an error message if the daemon is in a crash loop.
         check_addresses: set this event to compare the addresses with the host's, and to resume
             after :meth:`pause_running`.
@@ -147,7 +152,7 @@ class Member:
     ) -> None:
         self._parts = parts
         self.settings = settings
-        self._info: MemberInfo | None = None
+        self.membership = Membership()
         self.manager: ManagerProcess | None = None
         self.running: RunningMember | None = None
         self.ready = asyncio.Event()
@@ -173,17 +178,11 @@ class Member:
         self._group = asyncio.TaskGroup()
         self._manager_task: asyncio.Task[None] | None = None
         self._running_task: asyncio.Task[None] | None = None
-        self._retry = asyncio.Event()
         self.changes = Changes()
-        self._failure = ""
-        self.damage = ""
         self.migration = ""
         self.min_timeout = 0.0
-        self.address_problem = ""
         self.crash_problem = ""
         self.check_addresses = asyncio.Event()
-        self._unlock_key = b""
-        self._credentials: Credentials | None = None  # Cached, because autolock may lock the files.
 
     async def run(
         self, follow_host: Callable[[Member], Awaitable[None]], *companions: Companion
@@ -200,15 +199,16 @@ class Member:
             group = await stack.enter_async_context(self._group)
             self._briefer.take_over(group)  # First, because the state directory's disk may hang.
             await self._load_state()
-            if not self.damage:
+            if not self.membership.damage:
                 await self._briefer.check_membership(self.info)
             group.create_task(self.engine.run())
             group.create_task(self._plugins.run())
             if self.info is not None:
                 log.info("member.resumed", node=self.info.node_id, cluster=self.info.cluster_id)
+                self.expect_session()
                 if self.info.manager:
                     self.start_manager()
-            elif self.damage and await self.state_dir.has_manager():
+            elif self.membership.damage and await self.state_dir.has_manager():
                 self.start_manager()  # the other managers may need its vote
             else:
                 await stop_orphan(self.settings.run_dir)
@@ -224,45 +224,69 @@ class Member:
             self.info = await self.state_dir.load()
         except HostError as error:
             self.info = None  # This withdraws the role that the last run published.
-            self.damage = (
+            self.membership.damage = (
                 f"{error}. To rebuild it, run 'swarm node set-address' with the address options "
                 "that this node joined with, if any; or run 'swarm leave --force' and join again"
             )
-            log.warning("member.damaged", reason=self.damage)
+            log.warning("member.damaged", reason=self.membership.damage)
 
     # -- status ------------------------------------------------------------------------------
 
     @property
     def info(self) -> MemberInfo | None:
         """The node's identity, role and addresses, or None outside a cluster."""
-        return self._info
+        return self.membership.info
 
     @info.setter
     def info(self, info: MemberInfo | None) -> None:
-        self._info = info
+        self.membership.info = info
         self.run_dir.publish_role(is_manager=info is not None and info.manager)
 
     @property
     def lifecycle(self) -> Lifecycle:
         if self.manager is not None and self.manager.locked:
             return Lifecycle.LOCKED
-        if self.damage:
+        if self.membership.damage:
             return Lifecycle.ERROR
         if self.info is None:
             return Lifecycle.PENDING if self.changing.locked() else Lifecycle.INACTIVE
         if self.running is None:
-            return Lifecycle.ERROR if self._failure else Lifecycle.PENDING
+            return Lifecycle.ERROR if self.membership.failure else Lifecycle.PENDING
         if self.running.failure:
             return Lifecycle.ERROR
         active = self.running.session.phase is SessionPhase.ACTIVE
         return Lifecycle.ACTIVE if active else Lifecycle.PENDING
 
     @property
+    def local_node_state(self) -> Lifecycle:
+        """Docker's ``LocalNodeState``, which stays active when the node loses its session."""
+        lifecycle = self.lifecycle
+        sessions = self.membership.earlier_sessions + (self.running.sessions if self.running else 0)
+        return Lifecycle.ACTIVE if lifecycle is Lifecycle.PENDING and sessions else lifecycle
+
+    def expect_session(self) -> None:
+        """Begin the period in which :meth:`wait_for_start` waits."""
+        now = asyncio.get_running_loop().time()
+        self.membership.start_deadline = now + FIRST_SESSION_TIMEOUT
+
+    async def wait_for_start(self) -> None:
+        """Wait for the first session if the node was just restarted, unlocked or recovered."""
+        seconds = self.membership.start_deadline - asyncio.get_running_loop().time()
+        if seconds > 0:
+            await self._wait_urgently(
+                lambda: self.local_node_state is not Lifecycle.PENDING, seconds
+            )
+
+    async def wait_for_leave(self, node_id: str) -> None:
+        """Wait until this host is no longer the node with this ID."""
+        await self.changes.until(lambda: self.info is None or self.info.node_id != node_id)
+
+    @property
     def error(self) -> str:
         """A user-facing summary of this node's current problems, or an empty string."""
         if self.lifecycle is Lifecycle.LOCKED:
             return LOCKED
-        problems = [self.damage, self._failure, self.problem]
+        problems = [self.membership.damage, self.membership.failure, self.problem]
         if self.info is None:
             problems.append(self.migration)
         if self.running is not None:
@@ -277,7 +301,7 @@ class Member:
     @property
     def problem(self) -> str:
         """The reason why this node cannot run tasks, or an empty string if it can."""
-        return self.address_problem if self.running is None else self.running.problem
+        return self.membership.address_problem if self.running is None else self.running.problem
 
     @property
     def manager_problem(self) -> str:
@@ -300,7 +324,7 @@ class Member:
 
     def _require_member(self, refusal: str = NOT_MEMBER) -> MemberInfo:
         if self.info is None:
-            raise PreconditionError(self.damage or self.migration or refusal)
+            raise PreconditionError(self.membership.damage or self.migration or refusal)
         return self.info
 
     def require_manager(self) -> MemberInfo:
@@ -403,7 +427,7 @@ class Member:
         Unless it is forced, a manager leaves only if the other managers keep their quorum.
         """
         async with self.changing:
-            if self.damage and force:
+            if self.membership.damage and force:
                 await self.reset()
                 return
             if self.migration and self.info is None and force:
@@ -412,6 +436,8 @@ class Member:
             info = self._require_member(NOT_IN_SWARM)
             if info.manager and not force:
                 await self.manager_started()
+                if self.lifecycle is Lifecycle.LOCKED:
+                    raise PreconditionError(LEAVING_LOCKED)
                 await self.manager_client.check_leave(
                     info.node_id, majority=await self.log_kind() == "raft"
                 )
@@ -494,11 +520,10 @@ class Member:
         await self._briefer.stop_listening()
         self._briefer.forget()
         await self._plugins.withdraw()
-        self.info = None
+        self._dns.names.clear()  # A restored swarm has the same network IDs.
+        self.membership = Membership()
+        self.run_dir.publish_role(is_manager=False)
         self.changes.notify()
-        self._failure = self.damage = self.address_problem = ""
-        self._unlock_key = b""
-        self._credentials = None
         await on_disk(RuntimeFiles(self.settings.run_dir).remove)
         await self.state_dir.wipe()
         await asyncio.to_thread(self.run_dir.wipe)
@@ -544,9 +569,10 @@ class Member:
             if manager.locked:
                 raise PreconditionError(WRONG_UNLOCK_KEY) from error
             raise
-        self._unlock_key = unlock_key
-        self._failure = ""
-        self._retry.set()
+        self.membership.unlock_key = unlock_key
+        self.membership.failure = ""
+        self.membership.retry.set()
+        self.expect_session()
         log.info("member.unlocked", node=info.node_id)
         await self.wait_until_active(UNLOCK_TIMEOUT)
 
@@ -560,9 +586,15 @@ class Member:
         def is_active() -> bool:
             return self.lifecycle is Lifecycle.ACTIVE and bool(self.running and self.running.gossip)
 
+        await self._wait_urgently(
+            lambda: is_active() or self.lifecycle is Lifecycle.LOCKED, seconds
+        )
+
+    async def _wait_urgently(self, condition: Callable[[], bool], seconds: float) -> None:
+        """Wait up to ``seconds`` for a condition, with a shorter backoff between sessions."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while not is_active() and self.lifecycle is not Lifecycle.LOCKED:
+                while not condition():
                     with contextlib.ExitStack() as stack:
                         if self.running is not None:
                             stack.enter_context(self.running.session.urgently())
@@ -667,13 +699,13 @@ class Member:
         def failed(error: SwarmError) -> None:
             if accepted is not None and not accepted.done():
                 accepted.set_exception(error)
-            if not self._retry.is_set():  # Otherwise, it was unlocked in the meantime.
-                self._failure = str(error)
+            if not self.membership.retry.is_set():  # Otherwise, it was unlocked in the meantime.
+                self.membership.failure = str(error)
             self.changes.notify()
 
         backoff = Backoff(RETRY_BASE, RETRY_MAX)
         self._running_task = self._group.create_task(
-            supervise(lambda: self._run_once(accepted), failed, backoff, self._retry)
+            supervise(lambda: self._run_once(accepted), failed, backoff, self.membership.retry)
         )
 
     async def pause_running(self) -> None:
@@ -683,7 +715,7 @@ class Member:
         """
         self.check_addresses.set()
         if self.running is not None:
-            self._credentials = self.running.credentials
+            self.membership.credentials = self.running.credentials
         task = self._running_task
         self._running_task = None
         await cancel(task)
@@ -695,9 +727,10 @@ class Member:
 
     async def _run_once(self, accepted: asyncio.Future[None] | None) -> None:
         load = self._parts.load_credentials
-        credentials = self._credentials or await load(self.settings, self._unlock_key)
-        self._unlock_key = b""
-        self._credentials = None
+        membership = self.membership
+        credentials = membership.credentials or await load(self.settings, membership.unlock_key)
+        membership.unlock_key = b""
+        membership.credentials = None
         assert self.info is not None  # noqa: S101  # this task runs only in a cluster
         if is_manager(credentials) is not self.info.manager:
             await self._install(credentials)  # complete a change of role that a crash interrupted
@@ -712,18 +745,19 @@ class Member:
             plugins=self._plugins,
             install=self._install,
             changes=self.changes,
-            address_problem=lambda: self.address_problem,
+            address_problem=lambda: self.membership.address_problem,
             crash_problem=lambda: self.crash_problem,
             accepted=accepted,
             keeper=self._keeper,
             briefer=self._briefer,
             parts=self._parts,
         )
-        self._failure = ""
+        self.membership.failure = ""
         self.changes.notify()
         try:
             await self.running.run(*self._companions)
         finally:
+            membership.earlier_sessions += self.running.sessions
             self.running = None
 
     async def stop(self) -> None:

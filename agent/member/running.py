@@ -165,9 +165,7 @@ class RunningMember:
         saved = self._run_dir.load_session()
         self._node = saved.node
         self._former_nodes = self._run_dir.former_nodes(info.node_id)
-        redirects = None
-        if info.addresses.advertise_nat:
-            redirects = {info.addresses.manager: info.addresses.local_manager}
+        redirects = {info.addresses.manager: info.addresses.local_manager}
         self._dialer = parts.dialer(
             directory=settings.run_dir / "dial", credentials=credentials, redirects=redirects
         )

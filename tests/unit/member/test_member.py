@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import ipaddress
 import json
+import random
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,6 +21,8 @@ from agent.config import Options
 from agent.dataplane.dataplane import Dataplane
 from agent.dataplane.host.underlay import missing_address
 from agent.dataplane.model import DataplaneSettings
+from agent.dns.names import NameTable
+from agent.dns.service import DnsService
 from agent.member import admission, follow
 from agent.member import member as module
 from agent.member.address import Addresses, HostAddress
@@ -93,7 +96,7 @@ class FakeRunningMember:
         self.changes = changes
         self.info = info
         self.install: Callable[[Credentials], Any] = install
-        self.session = SimpleNamespace(phase=SessionPhase.ACTIVE)
+        self.session = SimpleNamespace(phase=SessionPhase.ACTIVE, urgently=contextlib.nullcontext)
 
     async def run(self, *_: Any) -> None:
         if self.failures:
@@ -123,7 +126,9 @@ async def restarted(tmp_path: Path, *, manager: bool, role: Role | None) -> Asyn
         state_dir=state.path, run_dir=tmp_path / "run", hostname="h1", engine=tmp_path / "no.sock"
     )
     parts = MemberParts(manager=FakeManagerProcess)
-    member = Member(settings, dns=None, runtime=None, parts=parts)
+    member = Member(
+        settings, dns=DnsService(NameTable(), rng=random.Random(1)), runtime=None, parts=parts
+    )
     async with asyncio.timeout(10), asyncio.TaskGroup() as group:
         running = group.create_task(member.run(follow_host))
         await member.ready.wait()
@@ -255,6 +260,44 @@ async def test_a_manager_that_ends_before_it_answers_has_left_if_it_was_removed(
         with contextlib.nullcontext() if is_removed else pytest.raises(UnavailableError):
             await member.leave()
         assert (member.info is None) is is_removed
+
+
+async def test_only_dockers_state_stays_active_without_a_session(tmp_path):
+    async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
+        running = await until(lambda: member.running)
+        running.session.phase = None
+        assert member.local_node_state is Lifecycle.PENDING
+        running.sessions = 1
+        assert (member.lifecycle, member.local_node_state) == (Lifecycle.PENDING, Lifecycle.ACTIVE)
+        await member.stop()
+        assert (member.lifecycle, member.local_node_state) == (Lifecycle.PENDING, Lifecycle.ACTIVE)
+        await member.reset()
+        member.info = INFO
+        assert member.local_node_state is Lifecycle.PENDING
+
+
+async def test_clients_wait_for_the_first_session_but_not_forever(tmp_path, monkeypatch):
+    async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
+        running = await until(lambda: member.running)
+        running.session.phase = None
+        waiting = asyncio.create_task(member.wait_for_start())
+        await asyncio.sleep(0)
+
+        monkeypatch.setattr(module, "FIRST_SESSION_TIMEOUT", 0.01)
+        member.expect_session()
+        await member.wait_for_start()
+        assert not waiting.done()
+
+        running.sessions = 1
+        running.changes.notify()
+        await waiting
+
+
+async def test_leaving_forgets_the_names_of_failed_networks(tmp_path):
+    async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
+        member._dns.names.set_network("n1", "blue")
+        await member.reset()
+        assert not member._dns.names._networks
 
 
 async def test_lost_certificates_are_reported(tmp_path: Path) -> None:
