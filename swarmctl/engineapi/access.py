@@ -12,6 +12,7 @@ from typing import Final
 
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.transport.head import Head
+from swarmctl.engineapi.transport.responses import JSON_STREAM_TYPES
 
 _PATHS: Final = """
     /_ping /version /info /events /system/df
@@ -34,7 +35,8 @@ _READABLE: Final = re.compile(
 def reading_request(head: Head) -> Head:
     """Check a read-only client's request, and return a sanitised copy to forward.
 
-    The client's headers are dropped, since they could announce a body or ask for a tunnel.
+    The client's headers are dropped, since they could announce a body or ask for a tunnel. Only its
+    choice among the known formats of a stream is kept.
 
     Raises:
         RefusedError: read-only clients may not make this request.
@@ -43,4 +45,7 @@ def reading_request(head: Head) -> Head:
         raise RefusedError(
             403, "this needs full access, which read-only certificates and browsers do not have"
         )
-    return head._replace(headers=[(b"Host", b"swarm")])
+    headers = [(b"Host", b"swarm")]
+    if accepted := head.preferred_type(JSON_STREAM_TYPES):
+        headers.append((b"Accept", accepted.encode()))
+    return head._replace(headers=headers)

@@ -21,13 +21,20 @@ from swarmctl.engineapi.networking.network_filters import has_labels
 from swarmctl.engineapi.networking.references import engine_names
 from swarmctl.engineapi.parameters import format_filters
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.transport.responses import JSON_TYPE, StreamResponse, Write
+from swarmctl.engineapi.transport.responses import (
+    JSON_SEQUENCE_TYPE,
+    JSON_STREAM_TYPES,
+    JSON_TYPE,
+    StreamResponse,
+    Write,
+)
 
 HISTORY_SECONDS: Final = 10.0
 """Timeout for fetching past events when the client's ``until`` time has already passed."""
 
 ENGINE_RETRY: Final = 1.0
 
+_RECORD_SEPARATOR: Final = b"\x1e"  # RFC 7464
 _OBJECT_FILTERS: Final = (
     "config", "container", "daemon", "image", "network",
     "node", "plugin", "secret", "service", "volume",
@@ -40,6 +47,8 @@ async def follow(call: Call) -> StreamResponse:
     until = _time(call, "until")
     if since is not None and until is not None and until < since:
         raise RefusedError(400, "`since` time cannot be after `until` time")
+    content_type = call.exchange.head.preferred_type(JSON_STREAM_TYPES) or JSON_TYPE
+    prefix = _RECORD_SEPARATOR if content_type == JSON_SEQUENCE_TYPE else b""
 
     async def copy_from_engine(write: Write) -> None:
         """Relay the engine's events, reconnecting if the engine restarts.
@@ -52,7 +61,7 @@ async def follow(call: Call) -> StreamResponse:
                 lines = call.engine.lines(call.version, "/events", query)
                 async with contextlib.aclosing(lines):
                     async for line in lines:
-                        await write(await _with_swarm_id(call, line))
+                        await write(prefix + await _with_swarm_id(call, line))
             except UnavailableError:
                 pass
             except (RefusedError, SwarmError):
@@ -66,7 +75,7 @@ async def follow(call: Call) -> StreamResponse:
         async with contextlib.aclosing(_swarm_events(call, since, until)) as events:
             async for event in events:
                 if matches(event, filters):
-                    await write(_line(event))
+                    await write(prefix + _line(event))
 
     async def produce(write: Write) -> None:
         try:
@@ -77,7 +86,7 @@ async def follow(call: Call) -> StreamResponse:
             pass  # the client has disconnected
 
     follows = until is None or until > time.time_ns()
-    return StreamResponse(content_type=JSON_TYPE, produce=produce, follows=follows)
+    return StreamResponse(content_type=content_type, produce=produce, follows=follows)
 
 
 async def _engine_query(call: Call, filters: dict[str, list[str]]) -> dict[str, str]:

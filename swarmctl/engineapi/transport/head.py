@@ -27,6 +27,7 @@ MAX_CACHED_HEAD: Final = 512
 
 _BODY_OR_PASSWORD: Final = re.compile(rb"(?i)\n(content-length|transfer-encoding|x-registry|auth)")
 
+_MEDIA_RANGE: Final = re.compile(r"(?P<type>[^;\s]+)(?:\s*;\s*q=(?P<weight>[01](?:\.[0-9]*)?))?")
 _HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\n"
 """The part of HTTP/2's connection preface that looks like a request head (RFC 9113, 3.4)."""
 
@@ -53,6 +54,19 @@ class Head(NamedTuple):
     def tokens(self, name: bytes) -> set[bytes]:
         """Return the items of a comma-separated header, in lower case."""
         return {token.strip() for token in b",".join(self.values(name)).split(b",")}
+
+    def preferred_type(self, offers: Sequence[str]) -> str | None:
+        """Return the first of the offered media types that ``Accept`` ranks highest, if any.
+
+        As on dockerd, wildcards match nothing.
+        """
+        weights = dict.fromkeys(offers, 0.0)
+        for token in self.tokens(b"accept"):
+            match = _MEDIA_RANGE.fullmatch(token.decode("latin-1"))
+            if match and match["type"] in weights:
+                weights[match["type"]] = max(weights[match["type"]], float(match["weight"] or 1))
+        best = max(offers, key=lambda offer: weights[offer])
+        return best if weights[best] else None
 
     def header(self, name: str) -> str:
         """Return the first value of a header, or "". Raise RefusedError unless it is UTF-8."""

@@ -10,6 +10,10 @@ from typing import Any, Final, TypeAlias
 JSON_TYPE: Final = "application/json"
 """The content type of JSON. Clients parse errors only if it has no parameters."""
 
+JSON_SEQUENCE_TYPE: Final = "application/json-seq"
+JSON_STREAM_TYPES: Final = ("application/jsonl", "application/x-ndjson", JSON_SEQUENCE_TYPE)
+"""The formats in which a client can ask for a stream of JSON objects, in order of preference."""
+
 Write: TypeAlias = Callable[[bytes], Awaitable[None]]
 
 

@@ -337,6 +337,23 @@ async def test_events_are_in_the_clients_version_and_have_the_ids_of_the_swarm(
     assert "/v1.45/events?since=1&until=2" in engine.targets
 
 
+@pytest.mark.parametrize(
+    ("accept", "chosen", "start"),
+    [
+        ("*/*", "json", b"{"),
+        ("application/x-ndjson", "x-ndjson", b"{"),
+        ("text/html, application/json-seq", "json-seq", b"\x1e{"),
+        ("application/json-seq, application/jsonl", "jsonl", b"{"),
+        ("application/jsonl; q=0.5, application/json-seq;q=0.9", "json-seq", b"\x1e{"),
+        ("application/json-seq;q=0, application/jsonl;q=high", "json", b"{"),
+    ],
+)
+async def test_events_have_the_format_that_the_client_accepts(client, accept, chosen, start):
+    async with client.get("/events?since=1&until=2", headers={"Accept": accept}) as answer:
+        assert answer.content_type == f"application/{chosen}"
+        assert (await answer.content.readline()).startswith(start)
+
+
 async def test_events_continue_after_a_restart_of_the_engine(engine, client, monkeypatch) -> None:
     monkeypatch.setattr("swarmctl.engineapi.handlers.events.ENGINE_RETRY", 0.01)
     async with client.get("/v1.41/events") as answer:
