@@ -37,6 +37,10 @@ IN_SWARM: Final = (
     'This node is already part of a swarm. Use "docker swarm leave" to leave this swarm and join'
     " another one."
 )
+MULTI_HOST_ON_WORKER: Final = (
+    "Cannot create a multi-host network from a worker node. Please create the network from a"
+    " manager node."
+)
 _WORKER: Final = (
     "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state."
     " Please run this command on a manager node or promote the current node to a manager."
@@ -97,6 +101,12 @@ def manager_refusal(status: str, text: str, info: local_pb2.InfoResponse) -> Ref
         return refusal(status, text, text)
     name = "".join(word.title() for word in status.split("_"))
     return refusal(status, f"rpc error: code = {name} desc = {text}", text)
+
+
+def require_manager(info: local_pb2.InfoResponse) -> None:
+    """Raise RefusedError unless the node is an unlocked manager."""
+    if reason := _no_manager(info):
+        raise RefusedError(503, reason)
 
 
 def _no_manager(info: local_pb2.InfoResponse) -> str:

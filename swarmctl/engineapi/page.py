@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import structlog
 
 from swarm.errors import first_error
+from swarmctl.engineapi.transport.streams import race
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -32,11 +33,18 @@ class RemotePage:
     Args:
         daemon: socket of the daemon on a manager.
         spawn: starts a task that the server owns.
+        wait_for_leave: returns when the node leaves its swarm, whose state is then discarded.
     """
 
-    def __init__(self, daemon: Path, spawn: Callable[[Coroutine[Any, Any, None]], object]) -> None:
+    def __init__(
+        self,
+        daemon: Path,
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+        wait_for_leave: Callable[[], Coroutine[Any, Any, None]],
+    ) -> None:
         self._daemon = daemon
         self._spawn = spawn
+        self._wait_for_leave = wait_for_leave
         self._server: web.Server | None = None
         self._source: Source | None = None
         self._used = 0.0
@@ -93,7 +101,7 @@ class RemotePage:
         return self._source
 
     async def _collect(self, source: Source) -> None:
-        running = asyncio.create_task(source.run())
+        running = asyncio.create_task(race(source.run(), self._wait_for_leave()))
         try:
             while not running.done() and time.monotonic() < self._used + IDLE_SECONDS:
                 await asyncio.wait({running}, timeout=IDLE_SECONDS)

@@ -21,17 +21,19 @@ import structlog
 from cryptography import x509
 
 from swarm.api.docker.swarmkit import objects_pb2
-from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import CertificateError, Credentials, Identity, Role, identity_of
 from swarm.net.listener import CloseReason, ListenerLimits, TlsListener
 from swarm.net.relay import CLOSE_TIMEOUT, RelayConnection, TlsConnection, relay
+from swarm.net.sockets import BACKLOG
 from swarmctl.engineapi.access import reading_request
-from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.errors import RefusedError, require_manager
 from swarmctl.engineapi.transport.connection import Connections
 from swarmctl.engineapi.transport.exchange import Exchange, format_refusal
-from swarmctl.engineapi.transport.streams import Stream
+from swarmctl.engineapi.transport.streams import Stream, race
 from swarmctl.engineapi.upstream.daemon import Daemon
+from swarmctl.engineapi.upstream.membership import wait_for_leave
 
 CHECK_SECONDS: Final = 5.0
 """Interval between revocation checks. A revoked certificate stays usable until the next one."""
@@ -41,6 +43,12 @@ TRUST_SECONDS: Final = 30.0
 
 RENEWAL_SECONDS: Final = 300.0
 """Interval between renewals of the server certificate. A renewal also picks up a new root CA."""
+
+RETRY_SECONDS: Final = 2.0
+"""Pause after the server could not start, as on a worker or a locked manager."""
+
+LEAVE_SECONDS: Final = 10.0
+"""How long a client that has made this node leave its swarm stays connected for the response."""
 
 _LIMITS: Final = ListenerLimits(member=256)
 _REVOKED: Final = "this certificate was revoked, or is not for clients"
@@ -81,42 +89,71 @@ class RemoteAccess:
         self._names = names
 
     async def run(self) -> None:
-        clock = asyncio.get_running_loop().time
-        server: _Server | None = None
-        renew_at = trusted_until = 0.0
-        async with asyncio.TaskGroup() as group:
+        with self._socket:
             while True:
-                if server is None:
-                    await Stream(self._socket).wait_readable()
+                await Stream(self._socket).wait_readable()
                 try:
-                    cluster = await self._daemon.cluster()
-                    if server is None:
-                        credentials = await self._credentials()
-                        server = _Server(
-                            self._socket, credentials, self._connections, self._daemon.cluster
-                        )
-                        renew_at = clock() + RENEWAL_SECONDS
-                        group.create_task(server.run())
-                    elif clock() > renew_at:
-                        server.reload(await self._credentials())
-                        renew_at = clock() + RENEWAL_SECONDS
-                    server.update(cluster)
-                    trusted_until = clock() + TRUST_SECONDS
+                    await self._serve_swarm()
                 except RefusedError as error:
-                    log.warning("remote.unavailable", reason=error.detail or str(error))
-                    if server is not None and clock() > trusted_until:
-                        server.update(objects_pb2.Cluster())
-                await asyncio.sleep(CHECK_SECONDS)
+                    _log_outage(error)
+                    await asyncio.sleep(RETRY_SECONDS)
 
-    async def _credentials(self) -> Credentials:
-        """Get a certificate for the names of this host. Its key never leaves this process."""
+    async def _serve_swarm(self) -> None:
+        """Serve the current swarm's clients. Its certificates and connections end with this call.
+
+        Raises RefusedError if the server cannot start.
+        """
         info = await self._daemon.info()
+        if not info.manager:
+            self._turn_away_clients()
+        require_manager(info)
+        credentials = await self._credentials(info)
+        server = _Server(self._socket.dup(), credentials, self._connections, self._daemon.cluster)
+
+        async def follow_swarm() -> None:
+            await race(self._keep_current(server), wait_for_leave(self._daemon, info.node_id))
+            await server.retire()
+
+        await race(server.run(), follow_swarm())
+
+    def _turn_away_clients(self) -> None:
+        """Close the waiting connections, because only a manager has a certificate to show."""
+        with contextlib.suppress(OSError):
+            for _ in range(BACKLOG):
+                client, _address = self._socket.accept()
+                client.close()
+
+    async def _keep_current(self, server: _Server) -> None:
+        """Renew the server's certificate and its list of valid clients, until cancelled."""
+        clock = asyncio.get_running_loop().time
+        renew_at = clock() + RENEWAL_SECONDS
+        trusted_until = clock() + TRUST_SECONDS
+        while True:
+            try:
+                cluster = await self._daemon.cluster()
+                if clock() > renew_at:
+                    server.reload(await self._credentials(await self._daemon.info()))
+                    renew_at = clock() + RENEWAL_SECONDS
+                server.update(cluster)
+                trusted_until = clock() + TRUST_SECONDS
+            except RefusedError as error:
+                _log_outage(error)
+                if clock() > trusted_until:
+                    server.update(objects_pb2.Cluster())
+            await asyncio.sleep(CHECK_SECONDS)
+
+    async def _credentials(self, info: local_pb2.InfoResponse) -> Credentials:
+        """Get a certificate for the names of this host. Its key never leaves this process."""
         names = {"localhost", "127.0.0.1", "::1", self._socket.getsockname()[0], *self._names}
         names |= {info.hostname, info.advertise_addr, info.data_path_addr} - {""}
         key, csr = new_key_and_csr()
         request = scheduler_pb2.IssueServerCertificateRequest(csr=csr, names=sorted(names))
         answer = await self._daemon.certificates.IssueServerCertificate(request)
         return Credentials(root_pem=answer.root, cert_pem=answer.certificate, key_pem=key)
+
+
+def _log_outage(error: RefusedError) -> None:
+    log.warning("remote.unavailable", reason=error.detail or str(error))
 
 
 class _User(NamedTuple):
@@ -150,6 +187,9 @@ class _Server(TlsListener):
         self._cluster_id = ""
         self._names: dict[str, str] = {}
         """The user-assigned names of the valid client certificates, keyed by common name."""
+        self._leaving: set[RelayConnection] = set()
+        """The connections whose last request tells this node to leave the swarm."""
+        self._is_retired = False
 
     def reload(self, credentials: Credentials) -> None:
         super().reload(credentials)
@@ -161,11 +201,22 @@ class _Server(TlsListener):
 
     def update(self, cluster: objects_pb2.Cluster) -> None:
         """Update the set of valid certificates, and disconnect clients that are not in it."""
+        if self._is_retired:
+            return
         self._cluster_id = cluster.id
         self._names = {
             certificate.cn: certificate.name for certificate in cluster.client_certificates
         }
         self.disconnect(set(self._members.values()) - self._names.keys())
+
+    async def retire(self) -> None:
+        """End all access, and wait until a client that made this node leave has its response."""
+        self._is_retired = True
+        self._names = {}
+        for client in self._members.keys() - self._leaving:
+            client.abort()
+        if self._leaving:
+            await asyncio.wait({client.closed for client in self._leaving}, timeout=LEAVE_SECONDS)
 
     async def _handshake(self, client: TlsConnection, sock: socket.socket, address: str) -> bool:
         client.half_open = True  # A request and a half-close may arrive with the handshake.
@@ -194,16 +245,17 @@ class _Server(TlsListener):
                 await self._serve_user(client, user)
             finally:
                 del self._members[client]
+                self._leaving.discard(client)
 
     async def _serve_user(self, client: TlsConnection, user: _User) -> None:
         """Relay the decrypted connection to the HTTP server."""
         relay_end, server_end = socket.socketpair()
-        self._connections.add(server_end, partial(self._authorise, user))
+        self._connections.add(server_end, partial(self._authorise, client, user))
         plain = RelayConnection()
         await plain.adopt(relay_end)
         await relay(client, plain, first_byte=self.limits.first_byte)
 
-    def _authorise(self, user: _User, exchange: Exchange) -> None:
+    def _authorise(self, client: TlsConnection, user: _User, exchange: Exchange) -> None:
         """Check one request, and log it unless it only reads.
 
         The certificate is checked again, because a connection can outlive it.
@@ -220,6 +272,9 @@ class _Server(TlsListener):
             exchange.ignore_body()
         elif head.method not in {"GET", "HEAD"}:
             log.info("remote.request", client=user.label, request=f"{head.method} {head.path}")
+            if head.path.endswith("/swarm/leave"):
+                exchange.keep_alive = False
+                self._leaving.add(client)
 
 
 async def _refuse(client: TlsConnection, reason: str) -> None:

@@ -19,6 +19,7 @@ from swarmctl.engineapi.transport.connection import Connections
 from swarmctl.engineapi.transport.streams import Stream, race
 from swarmctl.engineapi.upstream.daemon import Daemon
 from swarmctl.engineapi.upstream.host import HostEngine
+from swarmctl.engineapi.upstream.membership import wait_for_leave
 
 IDLE_SECONDS: Final = 600.0
 """Idle time after which the API process exits. It is restarted when the next client connects."""
@@ -64,7 +65,7 @@ class ApiServer:
             stack.push_async_callback(daemon.close)
             stack.push_async_callback(engine.close)
             group = await stack.enter_async_context(asyncio.TaskGroup())
-            page = RemotePage(self._daemon, group.create_task)
+            page = RemotePage(self._daemon, group.create_task, lambda: wait_for_leave(daemon))
             connections = Connections(Dispatcher(daemon, engine, page).handle)
             if self._remote is not None:
                 from swarmctl.engineapi.remote import RemoteAccess  # TLS takes time to load

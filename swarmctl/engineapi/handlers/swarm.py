@@ -15,7 +15,7 @@ from swarm.contract import NOT_IN_SWARM, NOT_LOCKED, WRONG_UNLOCK_KEY
 from swarm.docker.convert import fields, to_json
 from swarm.identity.unlock import format_unlock_key
 from swarm.util.backoff import Backoff
-from swarmctl.engineapi.errors import IN_SWARM, RefusedError
+from swarmctl.engineapi.errors import IN_SWARM, RefusedError, require_manager
 from swarmctl.engineapi.request import Call, read_spec, warn_of_other_keys
 from swarmctl.engineapi.specs.objects import cluster_json, tokens_json
 from swarmctl.engineapi.transport.responses import Response, answer
@@ -51,8 +51,11 @@ async def init(call: Call) -> Response:
     values = fields(await call.body())
     warn_of_other_keys("InitRequest", values, _INIT_KEYS)
     force = bool(values.get("forcenewcluster"))
-    if (await call.daemon.info()).node_id and not force:
-        raise RefusedError(503, IN_SWARM)
+    info = await call.daemon.info()
+    if info.node_id:
+        if not force:
+            raise RefusedError(503, IN_SWARM)
+        require_manager(info)
     spec, _ = read_spec(specs_pb2.ClusterSpec, values.get("spec") or {})
     if spec.annotations.name not in {"", _NAME}:
         raise RefusedError(400, f'swarm spec must be named "{_NAME}"')
@@ -129,7 +132,7 @@ async def join(call: Call) -> Response:
 
 
 async def leave(call: Call) -> Response:
-    if not (await call.daemon.info()).node_id:
+    if (await call.daemon.info()).lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
         raise RefusedError(503, NOT_IN_SWARM)
     request = local_pb2.LeaveRequest(force=call.flag("force"))
     await _unavailable(call.daemon.local.Leave(request, timeout=JOIN_TIMEOUT))
@@ -171,8 +174,8 @@ async def unlock_key(call: Call) -> Response:
 async def unlock(call: Call) -> Response:
     key = fields(await call.body()).get("unlockkey")
     info = await call.daemon.info()
-    if not info.node_id:
-        raise RefusedError(503, NOT_IN_SWARM)
+    if info.lifecycle != local_pb2.NODE_LIFECYCLE_LOCKED:
+        require_manager(info)
     request = _build(local_pb2.UnlockRequest, unlock_key=key or "")
     try:
         await call.daemon.local.Unlock(request, timeout=JOIN_TIMEOUT)

@@ -31,7 +31,7 @@ async def ping(call: Call) -> Response:
     except RefusedError:
         state = "error"
     else:
-        state = LIFECYCLES.get(info.lifecycle, "error")
+        state = _state(info)
         if state == "active":
             state += "/manager" if info.manager else "/worker"
     facts = await call.engine.facts()
@@ -66,7 +66,7 @@ async def version(call: Call) -> Response:
 
 
 async def info(call: Call) -> Response:
-    node = await _node(call)
+    node = await _node(call, await_start=not call.flag("swarm"))
     if call.flag("swarm"):  # our extension, for 'swarm node ls'
         return answer({"Swarm": await _swarm(call, node, local=call.flag("local"))})
     path = f"/v{text((await call.gap()).engine)}/info"  # newer versions lack some fields
@@ -83,16 +83,27 @@ async def info(call: Call) -> Response:
         about.cancel()
 
 
-async def _node(call: Call) -> local_pb2.InfoResponse:
-    """Describe this node. If the daemon is down, the description has that as its error."""
+def _state(node: local_pb2.InfoResponse) -> str:
+    """Return the node's ``LocalNodeState``."""
+    return LIFECYCLES.get(node.local_node_state or node.lifecycle, "error")
+
+
+async def _node(call: Call, *, await_start: bool = False) -> local_pb2.InfoResponse:
+    """Describe this node. If the daemon is down, the description has that as its error.
+
+    With ``await_start``, a node that has just started first gets time to reach a manager.
+    """
     try:
-        return await call.daemon.info()
+        node = await call.daemon.info()
+        if await_start and node.local_node_state == local_pb2.NODE_LIFECYCLE_PENDING:
+            node = await call.daemon.local.Info(local_pb2.InfoRequest(await_start=True))
     except RefusedError as error:
         if call.needs_daemon:
             raise
         return local_pb2.InfoResponse(
             lifecycle=local_pb2.NODE_LIFECYCLE_ERROR, error=str(error), version=release.version()
         )
+    return node
 
 
 _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -126,7 +137,7 @@ async def _swarm(call: Call, node: local_pb2.InfoResponse, *, local: bool = Fals
     result: Json = {
         "NodeID": node.node_id,
         "NodeAddr": node.advertise_addr,
-        "LocalNodeState": LIFECYCLES.get(node.lifecycle, "error"),
+        "LocalNodeState": _state(node),
         "ControlAvailable": False,
         "Error": node.error,
         "RemoteManagers": managers or None,
