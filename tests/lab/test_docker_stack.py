@@ -10,6 +10,7 @@ import docker
 import pytest
 from docker.types import EndpointSpec
 from support.docker.docker_clients import DockerLab, docker_lab
+from support.docker.network_plugin import network_plugin
 
 from swarm.contract import DOCKER_SOCKET
 from swarmctl.lab.processes import wait_until
@@ -150,3 +151,21 @@ def test_what_the_engine_answers_passes_unchanged(hosts: DockerLab) -> None:
     engine = ("-H", f"unix://{hosts.lab.state.engine_socket('m1')}")
     assert about["Driver"] == hosts.docker("m1", *engine, "info", "--format", "{{.Driver}}")
     assert about["Swarm"]["ControlAvailable"] is True
+
+
+@pytest.mark.parametrize(
+    ("host", "words"), [("m1", "not supported in swarm mode"), ("w1", "from a worker node")]
+)
+def test_a_plugins_network_is_refused_if_it_should_span_the_swarm(hosts, host, words):
+    engine = hosts.engines[host]
+    with network_plugin(engine, "wide", "global"), network_plugin(engine, "near", "local"):
+        assert words in hosts.refusal(host, "network", "create", "-d", "wide", "plugged")
+        hosts.docker(host, "network", "create", "-d", "near", "plugged")  # The name is still free.
+        hosts.docker(host, "network", "rm", "plugged")
+
+
+def test_ipam_options_show_that_allocation_is_serial(hosts):
+    hosts.docker("m1", "network", "create", "-d", "overlay", "--ipam-opt", "a=b", "serial")
+    options = hosts.docker("m1", "network", "inspect", "-f", "{{.IPAM.Options}}", "serial")
+    hosts.docker("m1", "network", "rm", "serial")
+    assert options == "map[a:b com.docker.network.ipam.serial:true]"

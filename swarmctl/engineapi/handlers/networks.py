@@ -19,7 +19,7 @@ from swarm.docker.network_copies import ENGINE_DRIVER
 from swarm.docker.predefined import PREDEFINED
 from swarm.reports.overlaps import GATEWAY_BRIDGE
 from swarm.settings.policy import STACK_LABEL, is_policy_label
-from swarmctl.engineapi.errors import RefusedError, not_found
+from swarmctl.engineapi.errors import MULTI_HOST_ON_WORKER, RefusedError, not_found
 from swarmctl.engineapi.networking import network_filters
 from swarmctl.engineapi.networking.known_networks import KnownNetworks, known_networks
 from swarmctl.engineapi.networking.local_subnets import (
@@ -33,6 +33,7 @@ from swarmctl.engineapi.networking.new_networks import (
     wait_for_nodes,
     wait_for_removal,
 )
+from swarmctl.engineapi.networking.plugin_networks import create_on_engine
 from swarmctl.engineapi.networking.references import ResolvedNetwork, resolve_network, swarm_id
 from swarmctl.engineapi.request import Call, labels_of, warn_of_other_keys
 from swarmctl.engineapi.specs.objects import (
@@ -62,10 +63,6 @@ _CREATE_KEYS: Final = (
     "ingress",
     "configonly",
     "configfrom",
-)
-_WORKER: Final = (
-    "Cannot create a multi-host network from a worker node. Please create the network from a"
-    " manager node."
 )
 
 log = structlog.get_logger(component="engineapi")
@@ -196,15 +193,15 @@ async def create(call: Call) -> Response:
         if isinstance(name := values.get("name"), str):
             await _check_local_name(call, name)
         if not has_automatic_ipv6(body):
-            return await _ask_engine(call, body)
+            return await create_on_engine(call, body)
         async with CHOOSING:
             await choose_ipv6_subnet(call, body)
-            return await _ask_engine(call, body)
+            return await create_on_engine(call, body)
     if values.get("scope") == "local":
         raise RefusedError(403, "cannot downgrade network scope for overlay networks")
     info = await call.daemon.info()
     if info.node_id and not info.manager:
-        raise RefusedError(403, _WORKER)
+        raise RefusedError(403, MULTI_HOST_ON_WORKER)
     request = control_pb2.CreateNetworkRequest(spec=network_spec(values))
     name = request.spec.annotations.name
     taken = await call.daemon.networks.list(names=[name])

@@ -10,6 +10,7 @@ from typing import Any, Final
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.convert import Json, fields, from_json, rfc3339, to_json
+from swarm.docker.network_options import SERIAL_OPTION
 from swarm.errors import InvalidArgumentError
 
 _TASK_NAME: Final = re.compile(r"([^.]+)\.[0-9a-z]+\.[0-9a-z]{25}")
@@ -145,6 +146,7 @@ def network_json(
     if is_node_local(network):  # the managers allocate nothing; each node applies the spec
         driver = spec.driver_config
         ipam = spec.ipam
+    ipam_options = network.ipam.driver.options
     result: Json = {
         "Name": spec.annotations.name,
         "Id": network.id,
@@ -155,7 +157,7 @@ def network_json(
         "EnableIPv6": spec.ipv6_enabled,
         "IPAM": {
             "Driver": network.ipam.driver.name,
-            "Options": dict(network.ipam.driver.options) or None,
+            "Options": {SERIAL_OPTION: "true", **ipam_options} if ipam_options else None,
             "Config": [_subnet_json(config) for config in ipam.configs],
         },
         "Internal": spec.internal,
