@@ -9,6 +9,7 @@ from collections import Counter
 
 import pytest
 from support.lab.labs import clean_lab
+from support.lab.majority import await_managers
 from support.lab.memberships import Memberships
 from support.waiting import eventually
 
@@ -87,3 +88,31 @@ def test_random_histories(hosts, seed):
         (step,) = rng.choices(steps, [4.0 ** -played[step] for step in steps])
         played[step] += 1
         hosts.play(step)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(600)
+def test_a_manager_catches_up_with_changes_of_autolock(tmp_path):
+    names = ["m1", "m2", "m3"]
+    with clean_lab("lock") as lab:
+        lab.forks_daemons = True
+        lab.build(names)
+        lab.form(names)
+        await_managers(lab, "m1", 3)
+        hosts = Memberships(lab, tmp_path)
+        hosts.roles = dict.fromkeys(names, "manager")
+        hosts.stop("m3")
+        hosts.toggle_autolock()
+        key = hosts.unlock_key
+        for host in ("m1", "m2"):
+            hosts.restart(host)
+            hosts.unlock()
+        hosts.start("m3")
+        hosts.restart("m3")
+
+        hosts.toggle_autolock()
+        for host in ("m1", "m2"):
+            hosts.restart(host)
+        assert hosts.info("m3")["LocalNodeState"] == "locked"
+        hosts.unlock(key)
+        hosts.restart("m3")

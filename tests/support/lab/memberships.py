@@ -42,7 +42,7 @@ class Memberships:
         self.lab = lab
         self.cluster = Cluster(lab)
         self.folder = folder
-        self.founder, self.guest = lab.state.hosts
+        self.founder, self.guest, *_ = lab.state.hosts
         self.roles = {}
         self.unlock_key = ""
         self.locked = set()
@@ -205,34 +205,43 @@ class Memberships:
         self.unlock_key = self.must(self.founder, "GET /swarm/unlockkey")["UnlockKey"]
 
     def restart_founder(self):
-        self._restart(self.founder)
+        self.restart(self.founder)
 
     def restart_guest(self):
-        self._restart(self.guest)
+        self.restart(self.guest)
 
-    def _restart(self, host):
+    def restart(self, host):
         if self.roles[host] == "manager":
             await_lock(self.lab, host, locked=bool(self.unlock_key))
             if self.unlock_key:
                 self.locked.add(host)
+        self.stop(host)
+        self.start(host)
+
+    def stop(self, host):
         daemon = self.lab.state.require(host)
         self.lab.kill(host, number=signal.SIGTERM)
         eventually(lambda: is_running(daemon.pid, daemon.started), False)
+
+    def start(self, host):
         began = time.monotonic()
         self.lab.start(host)
         self._await_first_answer(host, began)
 
-    def unlock(self):
+    def unlock(self, key=""):
         host = self.locked.pop()
         began = time.monotonic()
-        self.must(host, "POST /swarm/unlock", {"UnlockKey": self.unlock_key})
+        self.must(host, "POST /swarm/unlock", {"UnlockKey": key or self.unlock_key})
         self._await_first_answer(host, began)
 
     def _await_first_answer(self, host, began):
         """Allow ``pending`` only after the full wait, which an overloaded machine can outlast."""
-        if self.info(host)["LocalNodeState"] == "pending":
+        state = self.info(host)["LocalNodeState"]
+        if state == "pending":
             assert time.monotonic() - began > FIRST_SESSION_TIMEOUT - 1
             await_active(self.cluster, host)
+        else:
+            assert state == ("locked" if host in self.locked else "active")
 
     def leave(self):
         self.must(self.guest, "POST /swarm/leave")
