@@ -39,6 +39,11 @@ _FORWARDED_KEYS: Final = (
     FORWARDED_ROLE,
     FORWARDED_ADDRESS,
 )
+MAY_NOT_FORWARD: Final = (
+    "this node is not a swarm manager, so it may not forward calls: use a manager"
+)
+"""The refusal by which a manager recognises that it was demoted. It must not change."""
+
 MAX_FORWARDED_VALUE: Final = 256
 
 MAX_REQUEST_ID: Final = 64
@@ -233,9 +238,7 @@ def check_access(
     original = _original_caller(metadata)
     if original is not None:
         if member is None or member.role is not Role.MANAGER:
-            raise PermissionDeniedError(
-                "this node is not a swarm manager, so it may not forward calls: use a manager"
-            )
+            raise PermissionDeniedError(MAY_NOT_FORWARD)
         peer = original
         member = member_of(peer.identity)
     if not access.open:

@@ -20,10 +20,10 @@ from google.protobuf.descriptor import MethodDescriptor
 
 from manager.dispatcher.admission import TermEndedError
 from manager.replication import DroppedError, NotLeaderError, QuorumLostError
-from manager.rpc.access import Caller, forwarding_metadata
+from manager.rpc.access import MAY_NOT_FORWARD, Caller, forwarding_metadata
 from manager.rpc.leader import Leader, LeaderTracker
 from swarm.contract import FROM_MANAGER_KEY, OPTIONAL_KEY, REQUEST_ID_KEY
-from swarm.errors import SwarmError, error_of
+from swarm.errors import SwarmError, UnavailableError, error_of
 from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
@@ -189,6 +189,8 @@ class Forwarder:
                 raise LeaderLostError(
                     f"the leader at {leader.addr} is not responding: {reason}", started=copy.started
                 ) from error
+            if error.details() == MAY_NOT_FORWARD:  # Another manager would serve this caller.
+                raise UnavailableError(MAY_NOT_FORWARD) from error
             # Pass the leader's status on to the caller.
             trailing = tuple(error.trailing_metadata() or ())
             await context.abort(

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -13,7 +14,8 @@ import grpc.aio
 import pytest
 from grpc_health.v1 import health_pb2 as grpc_health_pb2
 
-from manager.rpc.access import Access, Authorize, Caller, Metadata
+from manager.rpc.access import MAY_NOT_FORWARD, Access, Authorize, Caller, Metadata
+from manager.rpc.forwarding import Forwarder
 from manager.rpc.quota import Quota
 from manager.rpc.server import MAX_REQUEST_BYTES, RpcServer, RpcService, serve
 from swarm import errors
@@ -241,3 +243,17 @@ async def test_a_stopping_server_gives_calls_a_grace_period(
         await asyncio.wait({running})
         assert bool(handler.callers) is (status == "OK")
         assert (await call)[0] == status
+
+
+async def test_a_manager_that_the_leader_has_demoted_is_unavailable(directory):
+    leader = SimpleNamespace(addr=f"unix:{directory}/s")
+    tracker = SimpleNamespace(current=leader, on_change=lambda _: None)
+    context = SimpleNamespace(time_remaining=lambda: None)
+    caller = authorize(None, "", ())
+    async with (
+        serving(directory, Handler(PermissionDeniedError(MAY_NOT_FORWARD)), pytest.fail),
+        grpc.aio.insecure_channel(leader.addr) as channel,
+    ):
+        forwarder = Forwarder(tracker, SimpleNamespace(channel=lambda *_, **__: channel), float)
+        with pytest.raises(errors.UnavailableError, match="use a manager"):
+            await forwarder._forward(leader, HEALTH.methods_by_name["Check"], b"", caller, context)
