@@ -21,6 +21,7 @@ from agent.gossip.records import (
     decode_peer_untrusted,
 )
 from agent.networks import NetnsOwner
+from agent.networks.attachment import MAX_ALIASES
 from swarm import model
 from swarm.errors import (
     ConflictError,
@@ -176,7 +177,8 @@ async def test_a_second_attach_to_a_network_is_rejected(world: SampleNode) -> No
         {"target": ""},
         {"container_name": ""},
         {"aliases": ("",)},
-        {"aliases": tuple(str(i) for i in range(100))},
+        {"aliases": tuple(str(i) for i in range(MAX_ALIASES + 1))},
+        {"aliases": ("ü" * 200,) * MAX_ALIASES},
         {"ipv4": "fd00::1"},
         {"ipv4": "10.0.0.300"},
         {"ipv6": "10.0.0.3"},
