@@ -333,7 +333,7 @@ class LocalService:
         return local_pb2.CheckAttachmentResponse()
 
     async def ListLocalNetworks(
-        self, _: local_pb2.ListLocalNetworksRequest, __: Context
+        self, request: local_pb2.ListLocalNetworksRequest, _: Context
     ) -> local_pb2.ListLocalNetworksResponse:
         await self._member.wait_for_restore()
         response = local_pb2.ListLocalNetworksResponse()
@@ -342,6 +342,9 @@ class LocalService:
             return response
         response.attachable.extend(map(codec.encode, self._member.plugins.attachable))
         for network in running.networks.local.in_use():
+            if request.without_statistics:
+                response.networks.add(network=codec.encode(network.network))
+                continue
             mtu = await running.dataplane.default_mtu(network.overlay)
             traffic = await running.networks.local.counters(network.id)
             response.networks.append(convert.network(network, mtu, traffic))

@@ -66,7 +66,8 @@ async def known_networks(
             outage = error
         else:
             return KnownNetworks(networks=_without_predefined(stored), from_managers=True)
-    answer = await call.daemon.local.ListLocalNetworks(local_pb2.ListLocalNetworksRequest())
+    request = local_pb2.ListLocalNetworksRequest(without_statistics=True)
+    answer = await call.daemon.local.ListLocalNetworks(request)
     in_use = _without_predefined(local.network for local in answer.networks)
     return KnownNetworks(networks=in_use, attachable=answer.attachable, outage=outage)
 
