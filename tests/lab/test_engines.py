@@ -334,12 +334,13 @@ def test_a_refused_connect_changes_nothing(hosts: Engines, green: str) -> None:
         assert words in on_swarm_socket(hosts, "w1", *command.split()).stderr
         assert list(endpoints(hosts, "w1", "app")) == ["blue"]
     hosts.cluster.remove_network("closed")
-    # On the engine's socket, the daemon undoes it, whichever driver call was refused.
+    # The daemon undoes what only the driver refuses, and whatever fails on the engine's socket.
+    refused = on_swarm_socket(hosts, "w1", "network", "connect", "blue", "limited")
+    assert "cannot limit" in refused.stderr
+    eventually(lambda: list(endpoints(hosts, "w1", "limited")), ["bridge"])
     engine = hosts.engines["w1"]
     assert "is in use" in engine.attempt(*taken.split()).stderr
-    assert "cannot limit" in engine.attempt("network", "connect", "blue", "limited").stderr
     eventually(lambda: list(endpoints(hosts, "w1", "app")), ["blue"])
-    eventually(lambda: list(endpoints(hosts, "w1", "limited")), ["bridge"])
     assert "10.62.0" not in hosts.docker("w1", "exec", "app", "cat", "/etc/hosts")
     hosts.docker("w1", "exec", "app", "ping", "-c1", "-W5", hosts.address("m1"))
     hosts.docker("w1", "restart", "-t0", "app", "limited")

@@ -69,6 +69,9 @@ def test_a_page_crosses_hosts_by_name_over_vxlan(cluster: Cluster) -> None:
             from swarm.api.overswarm.v1 import local_pb2
 
             networks = client.local.ListLocalNetworks(local_pb2.ListLocalNetworksRequest()).networks
+            request = local_pb2.ListLocalNetworksRequest(without_statistics=True)
+            plain = client.local.ListLocalNetworks(request).networks
+        assert {each.network.spec.annotations.name: each.mtu for each in plain}["net-b"] == 0
         (found,) = [each for each in networks if each.network.spec.annotations.name == "net-b"]
         if host == "w1":
             assert found.rx_packets > 0

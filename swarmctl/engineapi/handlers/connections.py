@@ -6,6 +6,7 @@ networks of swarm scope. Source: moby ``daemon/container_operations.go``.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from dataclasses import replace
@@ -13,7 +14,7 @@ from typing import Final
 from urllib.parse import quote
 
 from swarm.docker.convert import Json, fields
-from swarm.docker.network_copies import original_name
+from swarm.docker.network_copies import ENGINE_DRIVER, original_name
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.networking.added_subnets import copy_for, fixed_addresses
 from swarmctl.engineapi.networking.attachments import find_refusal, not_attachable
@@ -25,6 +26,10 @@ from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.transport.responses import Response
 from swarmctl.engineapi.versions import check_connect
 
+UNDO_SECONDS: Final = 15.0
+"""Maximum time for which a refusal is held back until the container is unchanged again."""
+
+_PAUSE: Final = 0.2
 _SWARM_ID: Final = re.compile(r"[0-9a-z]{25}")
 
 
@@ -46,7 +51,10 @@ async def connect(call: Call) -> Response:
     current = _current_copy(container, network)
     if container["State"]["Running"]:
         await _check_running(call, container, network, endpoint)
-        return await _send(call, name, "connect", body)
+        response = await _send(call, name, "connect", body)
+        if f"{ENGINE_DRIVER}: ".encode() in response.body:
+            await _wait_for_undo(call, body, network)
+        return response
     # If the container has this network already, the engine checks the settings but drops them.
     response = await _send(call, name, "connect", body)
     if current is None or response.status != 200:
@@ -89,7 +97,7 @@ async def _connect_to_other(call: Call, body: Json) -> Response:
         # A worker knows a network that is not attachable only while it has tasks there.
         refusal = await find_refusal(call, call.name, seconds=NETWORK_SECONDS)
         if refusal is not None and refusal.code == 403:
-            raise not_attachable(call.name)
+            raise _refused(not_attachable(call.name))
     return response
 
 
@@ -112,11 +120,23 @@ async def _check_running(
     if network.stored is None:
         return  # The daemon is away. The engine waits for it, and it undoes a refusal.
     if not network.stored.spec.attachable:
-        raise not_attachable(network.name)
+        raise _refused(not_attachable(network.name))
     if refusal := await find_refusal(call, network.id, map(str, fixed_addresses(endpoint))):
-        # Clients take 409 to mean that the container is connected already.
-        code = 500 if refusal.code == 409 else refusal.code
-        raise RefusedError(code, f"Could not attach to network {network.name}: {refusal}")
+        raise _refused(refusal, f"Could not attach to network {network.name}: ")
+
+
+def _refused(error: RefusedError, prefix: str = "") -> RefusedError:
+    """Give a manager's refusal dockerd's status. 403 and 409 would mean "already connected"."""
+    return RefusedError(500, f"{prefix}{error}", reason=error.reason)
+
+
+async def _wait_for_undo(call: Call, body: Json, network: ResolvedNetwork) -> None:
+    """Wait until the agent has removed a network that its driver refused from the container."""
+    for _ in range(round(UNDO_SECONDS / _PAUSE)):
+        container = await _inspect(call, body)
+        if container is None or _current_copy(container, network) is None:
+            return
+        await asyncio.sleep(_PAUSE)
 
 
 def _current_copy(container: Json, network: ResolvedNetwork) -> str | None:
