@@ -8,7 +8,7 @@ from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import is_job
 from manager.store import View, holds_addresses
 from swarm.api.overswarm.v1 import policy_pb2 as pb
-from swarm.model import PortConfig, PublishMode, Service, Task
+from swarm.model import PublishMode, Service, Task
 from swarm.settings import allowlists
 
 
@@ -49,35 +49,43 @@ def describe(service: Service, tasks: Iterable[Task]) -> pb.ServicePorts:
     spec = service.spec
     labels = spec.annotations.labels
     ports: dict[tuple[str, int], pb.PortPolicy] = {}
-    lists: dict[str, int] = {}
-
-    def add(port: PortConfig, name: tuple[int, str], *sources: Mapping[str, str]) -> pb.PortPolicy:
-        """Add a port with the first allowlist that the label sets in ``sources`` have for it."""
-        number, protocol = name
-        allowlist = allowlists.ANY
-        for source in sources:
-            key = allowlists.key_of(source, number, protocol)
-            if key:
-                allowlist = source[key]
-                break
-        position = lists.setdefault(allowlist, len(lists))
-        message = pb.PortPolicy(protocol=protocol, number=port.published_port, client_list=position)
-        return ports.setdefault((protocol, port.published_port), message)
-
-    is_idle = is_job(spec) or (spec.replicated is not None and not spec.replicated.replicas)
+    clients: dict[tuple[str, int], str] = {}
+    targets = {}
     settings = addressing_of(spec)
-    for port, name in allowlists.named_ports(service.endpoint):
-        message = add(port, name, labels)
+    for port, (number, protocol) in allowlists.named_ports(service.endpoint):
+        key = protocol, port.published_port
+        message = ports.setdefault(key, pb.PortPolicy(protocol=protocol, number=key[1]))
         message.in_mesh = port.publish_mode is PublishMode.INGRESS
-        message.addresses[:] = map(str, settings.prefixes_of(*name))
+        message.addresses[:] = map(str, settings.prefixes_of(number, protocol))
+        clients.setdefault(key, _allowlist(number, protocol, labels)[1])
+        targets[key] = port.target_port
     previous = (service.previous_spec or spec).annotations.labels
     described = [service.endpoint]
     for task in tasks:
-        if holds_addresses(task) and task.endpoint not in described:
-            described.append(task.endpoint)
-            for port, name in allowlists.named_ports(task.endpoint):
-                _, protocol = name
-                if (protocol, port.published_port) not in ports:
-                    message = add(port, name, labels, previous, task.service_annotations.labels)
-                    message.retired = True
+        if not holds_addresses(task) or task.endpoint in described:
+            continue
+        described.append(task.endpoint)
+        earlier = (previous, task.service_annotations.labels)
+        for port, (number, protocol) in allowlists.named_ports(task.endpoint):
+            key = protocol, port.published_port
+            if key not in ports:
+                ports[key] = pb.PortPolicy(protocol=protocol, number=key[1], retired=True)
+                _, clients[key] = _allowlist(number, protocol, labels, *earlier)
+            if targets.get(key) != port.target_port:
+                # The port's own list may have moved with its target, which this task still serves.
+                label, former = _allowlist(number, protocol, *earlier)
+                if label != allowlists.CLIENTS and former != clients[key]:
+                    clients[key] = allowlists.intersection(clients[key], former)
+    lists: dict[str, int] = {}
+    for key, message in ports.items():
+        message.client_list = lists.setdefault(clients[key], len(lists))
+    is_idle = is_job(spec) or (spec.replicated is not None and not spec.replicated.replicas)
     return pb.ServicePorts(ports=ports.values(), client_lists=lists, idle=is_idle and bool(ports))
+
+
+def _allowlist(number: int, protocol: str, *sources: Mapping[str, str]) -> tuple[str, str]:
+    """Return the key and value of the first allowlist that some sets of labels have for a port."""
+    for source in sources:
+        if key := allowlists.key_of(source, number, protocol):
+            return key, source[key]
+    return "", allowlists.ANY

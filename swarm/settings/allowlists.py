@@ -127,6 +127,19 @@ def show(clients: Allowlist) -> str:
     return ", ".join(map(show_prefix, clients)) or NONE
 
 
+@lru_cache(maxsize=64)
+def intersection(first: str, second: str) -> str:
+    """Return the label value that admits only the clients that both values admit."""
+    ones, others = parse_lenient(first), parse_lenient(second)
+    if ones is None or others is None:
+        return second if ones is None else first
+    common = []
+    for one, other in itertools.product(ones, others):
+        if one.network_address in other or other.network_address in one:
+            common.append(one if one.prefixlen > other.prefixlen else other)
+    return show(tuple(dict.fromkeys(common)))
+
+
 def admits(clients: Allowlist, address: IPAddress) -> bool:
     return clients is None or any(address in prefix for prefix in clients)
 

@@ -25,6 +25,7 @@ from swarm.settings import (
     devices,
     network_options,
     policy,
+    port_moves,
 )
 from swarm.settings.label_values import boolean_of, parse_boolean, parse_duration
 from swarm.settings.one_off import ONE_OFF_LABEL
@@ -373,6 +374,12 @@ LABELS: Final = (
         "marks what the agent has created in an engine",
         Place.CONTAINER,
         Place.NETWORK,
+    ),
+    Label(
+        key=port_moves.KEPT,
+        suffix=".FAMILY.PORT:TARGET/PROTOCOL",
+        change=Change.INTERNAL,
+        meaning="the restriction of a port that an update without labels has removed",
     ),
     _internal(ONE_OFF_LABEL, "the service that `swarm service run` has copied", Place.SERVICE),
     _internal(contract.PULL_ONLY_LABEL, "the task only pulls the image for an update", Place.TASK),

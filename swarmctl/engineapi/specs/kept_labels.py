@@ -14,15 +14,18 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import STICKY_LABEL
 from swarm.docker.predefined import PREDEFINED
+from swarm.errors import InvalidArgumentError
 from swarm.model import PortConfig, PublishMode, ServiceSpec
-from swarm.settings import allowlists
-from swarm.settings.addressing import PUBLISH, port_key
+from swarm.settings import addressing
+from swarm.settings.addressing import PUBLISH
 from swarm.settings.allowlists import CLIENTS
 from swarm.settings.labels import Place, find
 from swarm.settings.policy import ALLOW, OUTBOUND
+from swarm.settings.port_moves import KEPT, Port, PortLabels
 from swarmctl.engineapi.request import Call
 
-PROTECTIVE: Final = frozenset({CLIENTS, PUBLISH, ALLOW, OUTBOUND, STICKY_LABEL})
+_OF_PORTS: Final = frozenset({CLIENTS, PUBLISH, KEPT})
+PROTECTIVE: Final = _OF_PORTS | {ALLOW, OUTBOUND, STICKY_LABEL}
 """The families of labels that restrict a service's traffic, or keep it with its data."""
 
 log = structlog.get_logger(component="engineapi")
@@ -33,15 +36,16 @@ async def keep_protection(
 ) -> list[str]:
     """Copy a service's protective labels into its new spec, and return warnings that say so.
 
-    A label that the managers would refuse with the new ports or networks is left out.
+    The restrictions of ports are never left out, so the update is refused if they cannot apply.
     """
     new = codec.decode(ServiceSpec, spec)
     old = codec.decode(ServiceSpec, current)
-    labels = _protective_labels(old, _ports(new))
+    stored = old.annotations.labels
+    labels = {key: value for key, value in stored.items() if _family(key, value) in PROTECTIVE}
     if not labels:
         return []
     is_unchanged = (old.endpoint, old.task.networks) == (new.endpoint, new.task.networks)
-    kept = labels if is_unchanged else _applicable(labels, _ports(new), await _drivers(call, new))
+    kept = labels if is_unchanged else _adapted(labels, old, new, await _drivers(call, new))
     spec.annotations.labels.update(kept)
     name = current.annotations.name
     warnings = []
@@ -50,10 +54,10 @@ async def keep_protection(
             f"service {name} keeps {', '.join(sorted(kept))}, because the request has no Labels:"
             " to remove a label, use --label-rm, or send Labels without it"
         )
-    if lost := sorted(labels.keys() - kept.keys()):
-        log.warning("service.labels.lost", service=name, labels=lost)
+    if OUTBOUND in labels and OUTBOUND not in kept:
+        log.warning("service.labels.lost", service=name, labels=[OUTBOUND])
         warnings.append(
-            f"service {name} loses {', '.join(lost)}, which cannot apply to its new ports and"
+            f"service {name} loses {OUTBOUND}, which cannot apply to its new ports and"
             " networks: check whether it needs another restriction"
         )
     return warnings
@@ -69,44 +73,28 @@ async def _drivers(call: Call, spec: ServiceSpec) -> set[str]:
     return drivers
 
 
-def _protective_labels(current: ServiceSpec, ports: Sequence[PortConfig]) -> dict[str, str]:
-    """Return a service's protective labels. Those of a port follow it to a new published number."""
-    stored = current.annotations.labels
-    labels = {key: value for key, value in stored.items() if _family(key, value) in PROTECTIVE}
-    old_ports = {port_key(port): port for port in _ports(current)}
-    new_ports = {port_key(port): port for port in ports}
-    removed = [port for key, port in old_ports.items() if key not in new_ports]
-    by_target = {(port.target_port, port.protocol): port for port in removed}
-    moved = {}
-    for key, port in new_ports.items():
-        former = by_target.get((port.target_port, port.protocol))
-        if former is None or key in old_ports:
-            continue
-        for family in (CLIENTS, PUBLISH):
-            named = [name for name in _port_labels(family, former) if name in labels]
-            if named:
-                moved[_port_labels(family, port)[0]] = labels[named[0]]
-    return labels | moved
-
-
-def _applicable(
-    labels: Mapping[str, str], ports: Sequence[PortConfig], drivers: set[str]
+def _adapted(
+    labels: Mapping[str, str], old: ServiceSpec, new: ServiceSpec, drivers: set[str]
 ) -> dict[str, str]:
-    """Return the labels that can apply to a service with these ports and network drivers."""
-    local_drivers = drivers - {"overlay"}
-    has_network = bool(drivers) or any(port.publish_mode is PublishMode.INGRESS for port in ports)
-    kept = dict(labels)
-    for key, value in labels.items():
-        family = _family(key, value)
-        if family == CLIENTS and any(allowlists.errors({key: value}, ports, local_drivers)):
-            del kept[key]
-        elif family == PUBLISH and ports:
-            covered = [port for port in ports if key in (PUBLISH, *_port_labels(PUBLISH, port))]
-            has_host_port = any(port.publish_mode is PublishMode.HOST for port in covered)
-            has_network |= has_host_port  # Such a port puts the service on the ingress network.
-            if not covered or (has_host_port and local_drivers):
-                del kept[key]
-    if local_drivers or not has_network:
+    """Return the protective labels for a service's new ports and network drivers."""
+    kept = {key: value for key, value in labels.items() if _family(key, value) not in _OF_PORTS}
+    ports = [Port.of(port) for port in _ports(new)]
+    targets = {(port.target, port.protocol) for port in ports}
+    for family in (CLIENTS, PUBLISH):
+        restrictions = PortLabels(family, labels, [Port.of(port) for port in _ports(old)])
+        kept |= restrictions.for_ports(ports)
+        for port in restrictions.restricted() if "host" in drivers else ():
+            if family == PUBLISH or (port.target, port.protocol) not in targets:
+                raise InvalidArgumentError(
+                    f"on the host's network, port {port.target} would lose its restriction by"
+                    f" {family}: choose another network, or send Labels without that restriction"
+                )
+    # A host-mode port on some addresses only puts the service on the ingress network too.
+    published = addressing.parse_lenient(kept)
+    has_ingress = any(
+        port.publish_mode is PublishMode.INGRESS or published.prefixes(port) for port in _ports(new)
+    )
+    if drivers - {"overlay"} or not (drivers or has_ingress):
         kept.pop(OUTBOUND, None)
     return kept
 
@@ -115,12 +103,6 @@ def _family(key: str, value: str) -> str:
     """Return the key of a setting without its port, or an empty string for another label."""
     label = find(key, Place.SERVICE)
     return label.key if label is not None and label.is_setting(key, value) else ""
-
-
-def _port_labels(family: str, port: PortConfig) -> tuple[str, str]:
-    """Return the keys that name exactly one port, the more specific one first."""
-    number, protocol = port_key(port)
-    return f"{family}.{number}/{protocol}", f"{family}.{number}"
 
 
 def _ports(spec: ServiceSpec) -> Sequence[PortConfig]:

@@ -19,7 +19,7 @@ import pytest
 
 from swarm.api.docker.swarmkit import dispatcher_pb2, dispatcher_pb2_grpc, types_pb2
 from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET, SCHEDULER_LABEL, SWARM_HOST
-from swarm.errors import NotFoundError
+from swarm.errors import NotFoundError, SwarmError
 from swarm.reports.rollout import WaitCause
 from swarm.scheduler import TaskPlacement, connect_local
 from swarm.specs import resources_of, restart_policy_of
@@ -268,13 +268,13 @@ async def test_an_update_without_labels_keeps_the_protective_ones(swarm: Any, cl
     outbound = {"overswarm.outbound": "none"}
     of_port = {"overswarm.clients.5433": "192.0.2.0/28", "overswarm.publish.5433": "192.0.2.0/24"}
     moved = {key.replace("5433", "5434/tcp"): value for key, value in of_port.items()}
+    waiting = {key.replace(".", ".kept.", 1) + ":5432/tcp": value for key, value in of_port.items()}
     original = spec() | {"Labels": general | outbound | of_port | {"team": "blue"}}
     await post("/services/create", original)
     for body, expected, warning in (
         (spec(), general | outbound | of_port, "db keeps overswarm.allow, overswarm.clients.5433"),
         (spec(5434), general | outbound | moved, "overswarm.clients.5434/tcp"),
-        (spec(80, 80), general | outbound, "db loses overswarm.clients.5433"),
-        (spec(network="host"), general, "is now open to all clients"),
+        (spec(80, 80), general | outbound | waiting, "overswarm.kept.clients.5433:5432/tcp"),
         (spec() | {"Labels": {}}, {}, "is now open to all clients"),
         (spec() | {"labels": None}, {}, "is now open to all clients"),
     ):
@@ -282,6 +282,16 @@ async def test_an_update_without_labels_keeps_the_protective_ones(swarm: Any, cl
         labels, warnings = await update(body)
         assert labels == expected
         assert warning in warnings
+    await update(original)
+    await update(spec(80, 80))
+    labels, warnings = await update(spec(5434))
+    assert labels == general | outbound | moved
+    assert "loses" not in warnings
+    for body in (spec(network="host"), spec(80, 80, "host"), spec(0)):
+        with pytest.raises(SwarmError, match=r"overswarm\.(clients|publish)"):
+            await update(body)
+    await update(spec() | {"Labels": outbound})
+    assert "db loses overswarm.outbound" in (await update(spec(network="host")))[1]
     await update(spec() | {"Labels": outbound})
     await cli("update", "--label-rm", "overswarm.outbound", "db")
     assert not swarm.view.services.find("db").spec.annotations.labels
