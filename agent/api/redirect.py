@@ -16,6 +16,7 @@ from typing import Final
 import structlog
 
 from agent.lifecycle.processes import readable
+from swarm.docker.activation import moved_socket
 from swarm.linux import libc
 
 DELAY: Final = 0.15
@@ -39,7 +40,7 @@ class Redirect:
 
     def __init__(self, usual: Path, ours: Path) -> None:
         self._usual = usual
-        self.engine = usual.with_stem(f"{usual.stem}-engine")
+        self.engine = moved_socket(usual)
         # Relative, so that it also works in containers that mount all of /run.
         self._target = os.path.relpath(ours.parent.resolve() / ours.name, usual.parent.resolve())
         self._problem = ""

@@ -23,6 +23,7 @@ from agent.engines.detect import EngineVersion, Event
 from agent.engines.facts import data_paths
 from agent.engines.userns import IdMap
 from agent.lifecycle.processes import readable
+from swarm.docker import activation
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import PreconditionError, UnavailableError
 from swarm.model import EngineDescription, NodeDescription
@@ -137,6 +138,7 @@ class Adapter(ABC):
         This is most of an idle node's traffic with its engine, so it bypasses the HTTP library.
         """
         try:
+            await activation.admit(self.path)
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as sock:
                 sock.connect(str(self.path))
                 sock.send(_PING)

@@ -21,7 +21,7 @@ from agent.tasks.engine_container import NOT_FOUND
 from agent.tasks.image import CREATE_TIMEOUT, ImageContainer
 from agent.tasks.podman_wiring import PodmanWiring
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import DOCKER_SOCKET, FORMER_MANAGER_LABEL, REPLACE_SUFFIX
+from swarm.contract import DOCKER_SOCKET, FORMER_MANAGER_LABEL, REPLACE_SUFFIX, USER_AGENT
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import SwarmError
 from swarm.model import NodeRole, TaskState
@@ -98,7 +98,7 @@ class AdoptedContainer(ImageContainer):
             return True
         api = Engine(self._host.settings.run_dir / DOCKER_SOCKET)
         try:
-            await api.call("GET", f"/nodes/{node.id}")
+            await api.call("GET", f"/nodes/{node.id}", headers={"User-Agent": USER_AGENT})
         except SwarmError:
             return False
         finally:

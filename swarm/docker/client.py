@@ -11,6 +11,7 @@ from typing import Any, Final
 import aiohttp
 from yarl import URL
 
+from swarm.docker import activation
 from swarm.errors import SwarmError, UnavailableError
 
 ANSWER_BYTES: Final = 64 << 20
@@ -29,6 +30,17 @@ class EngineError(SwarmError):
         self.code = code
 
 
+class _Connector(aiohttp.UnixConnector):
+    """Connects to an engine, unless that would undo the operator's stop."""
+
+    async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
+        try:
+            await activation.admit(Path(self.path))
+        except OSError as error:
+            raise aiohttp.ClientConnectionError(error.strerror) from error
+        return await super().connect(*args, **kwargs)
+
+
 class Engine:
     """An HTTP client for the Docker or Podman engine on a Unix socket.
 
@@ -42,7 +54,7 @@ class Engine:
         self.path = path
         self._http = aiohttp.ClientSession(
             "http://engine",
-            connector=aiohttp.UnixConnector(str(path), limit=0, force_close=not chunked),
+            connector=_Connector(str(path), limit=0, force_close=not chunked),
             timeout=aiohttp.ClientTimeout(total=timeout),
             read_bufsize=LINE_BYTES,
             version=aiohttp.HttpVersion11 if chunked else aiohttp.HttpVersion10,

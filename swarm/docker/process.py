@@ -13,12 +13,19 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
+from swarm.docker import activation
 from swarm.errors import HostError
 
 DEFAULT_CONFIG: Final = "/etc/docker/daemon.json"
 
 _CREDENTIALS: Final = struct.Struct("3i")
-_SHORT_FLAGS: Final = {"host": "-H", "pidfile": "-p"}
+_SHORT_FLAGS: Final = {
+    "host": "-H",
+    "pidfile": "-p",
+    "bridge": "-b",
+    "graph": "-g",
+    "storage-driver": "-s",
+}
 
 
 def answering_process(path: Path, timeout: float) -> int:
@@ -26,6 +33,7 @@ def answering_process(path: Path, timeout: float) -> int:
 
     The socket may have been created by another process, such as systemd.
     """
+    activation.admit_blocking(path, timeout)
     with socket.socket(socket.AF_UNIX) as client:
         client.settimeout(timeout)
         client.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
@@ -55,6 +63,18 @@ def flag_values(argv: Sequence[str], name: str) -> Iterator[str]:
             yield value if has_value else following
         elif short and word.startswith(short):
             yield word.removeprefix(short).removeprefix("=") or following
+
+
+def without_flag(argv: Sequence[str], name: str) -> list[str]:
+    """Return a command line without the flags that :func:`flag_values` reads."""
+    others = []
+    words = iter(argv)
+    for word in words:
+        if word in {f"--{name}", _SHORT_FLAGS.get(name)}:
+            next(words, None)
+        elif not list(flag_values([word], name)):
+            others.append(word)
+    return others
 
 
 def parse_settings(text: str | None) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import socket
 from pathlib import Path
 from typing import Final
 
+from swarm.docker import activation
 from swarm.docker.client import EngineError, error_message
 from swarm.errors import UnavailableError
 
@@ -67,6 +68,7 @@ async def upgrade(engine: Path, path: str, body: object = None) -> RawStream:
         sock.setblocking(False)
         try:
             async with asyncio.timeout(TIMEOUT):
+                await activation.admit(engine)
                 await asyncio.get_running_loop().sock_connect(sock, str(engine))
                 await RawStream(sock).write(request.encode() + data)
                 received = await _read_response(RawStream(sock))

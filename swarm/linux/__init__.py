@@ -10,6 +10,7 @@
 - ``userns`` detects a user namespace, and sizes socket buffers.
 - ``mounts`` reads the mount table, and ``cgroups`` finds missing controllers.
 - ``peers`` finds the root directory of the process behind a Unix socket.
+- ``systemd`` reads the properties of units.
 - ``interface_names`` recognises the interfaces of container engines.
 - ``distribution`` names the packages of this host's distribution.
 

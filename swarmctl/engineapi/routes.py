@@ -8,6 +8,8 @@ from urllib.parse import unquote
 
 import structlog
 
+from swarm.contract import USER_AGENT
+from swarm.docker.activation import users_command
 from swarm.errors import SwarmError
 from swarmctl.engineapi.errors import RefusedError, refusal
 from swarmctl.engineapi.handlers import (
@@ -164,17 +166,27 @@ class Dispatcher:
         if head.method == "GET" and head.path.startswith(PREFIX):
             await proxy.forward(exchange, head, await self._page.open_socket())
             return
+        # The swarm command polls with GET, and a stream reconnects long after its request.
+        is_poll = head.method == "GET" and head.header("User-Agent") == USER_AGENT
+        with users_command(enabled=not is_poll):
+            response = await self._respond(exchange)
+        if response is not None:
+            await exchange.send(response)
+
+    async def _respond(self, exchange: Exchange) -> Response | StreamResponse | None:
+        """Return the handler's response, or None if the engine has answered the request."""
+        head = exchange.head
         # Decode the path as the engine would. Otherwise, an encoded request could reach the
         # engine and make it join the swarm alongside our daemon.
         version, path = split(unquote(head.path))
         route = find_handler(head.method, path)
         if route is None or await self._engine_swarm.answers(head):
             await self._forward_to_engine(exchange, version, path)
-            return
+            return None
         if version > VERSION:
             await self._engine.gap(version)  # raises if the engine does not support this version
         handler, name = route
-        await exchange.send(await handler(self._call(exchange, version, path, name)))
+        return await handler(self._call(exchange, version, path, name))
 
     def _call(self, exchange: Exchange, version: Version, path: str, name: str = "") -> Call:
         return Call(

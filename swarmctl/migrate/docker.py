@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarm.contract import DOCKER_SOCKET, RUN_DIR
+from swarm.docker.activation import users_command
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import InvalidArgumentError, UnavailableError
 
@@ -50,7 +51,8 @@ class Docker:
             finally:
                 await engine.close()
 
-        return asyncio.run(call())
+        with users_command():
+            return asyncio.run(call())
 
     def answers(self) -> bool:
         try:

@@ -21,6 +21,7 @@ pytestmark = [
 ]
 
 DOCKER = "docker -H unix:///run/swarm/docker.sock"
+CURL = "curl -sS --unix-socket /run/swarm/docker.sock"
 SERVER = f"--init {IMAGE} httpd -f -h /www"
 TASK = "$(docker ps -qf name=web)"
 RUNNING = "docker ps --format '{{.Names}}'"
@@ -123,6 +124,17 @@ def assert_working(manager, worker):
     manager.until("swarm node ls | grep -c Ready", "2")
 
 
+def assert_docker_stays_stopped(host):
+    """Stop Docker under an open event stream, for longer than our processes take to reconnect."""
+    host.run(f"systemd-run --collect --unit events {CURL} -No /run/events http://docker/events")
+    host.until("docker exec unrelated true; cat /run/events", "exec_start")
+    host.run("systemctl stop docker")
+    host.until("swarm info", "has not answered")
+    states = host.run("sleep 5; systemctl show -P ActiveState docker docker.socket events")
+    assert states.split() == ["inactive", "active", "active"]
+    host.run("systemctl stop events; rm /run/events")
+
+
 def ask_socket(container, path):
     """Return a command that sends a request to the ``/docker.sock`` that a container sees."""
     pid = f"$(docker inspect -f '{{{{.State.Pid}}}}' {container})"
@@ -182,7 +194,7 @@ def test_docker_restarts(machines):
     assert_working(*machines)
 
 
-def test_nftables_restarts(machines):
+def test_nftables_restarts_and_docker_is_stopped(machines):
     """Debian's unit flushes the whole rule set. Docker does not repair its own rules, but we do."""
     manager, worker = machines
     tables = "nft list tables | grep overswarm | sort"
@@ -193,8 +205,39 @@ def test_nftables_restarts(machines):
     manager.until(f"curl -fsS -m 3 http://{worker.address}:8080", "page of m1")
     worker.until("timeout 5 docker exec on-w1 wget -q -O - http://on-m1", "page of m1")
     assert worker.run("docker ps -q") == containers
-    worker.run("systemctl restart docker")
+    assert_docker_stays_stopped(worker)
+    worker.run(f"{DOCKER} ps")  # A user's command starts it.
     assert_working(manager, worker)
+
+
+@pytest.mark.release
+def test_a_manager_leaves_docker_stopped_but_starts_it_at_boot_and_after_a_crash(machines):
+    manager, _ = machines
+    manager.run("systemctl disable docker.service; swarm docker-socket on")
+    shut_down(manager)
+    boot(manager)
+    manager.until("systemctl is-active docker")
+    assert_working(*machines)
+
+    drop_in = "/run/systemd/system/docker.service.d/no-restart.conf"
+    manager.run(f"install -Dm644 /dev/stdin {drop_in}", b"[Service]\nRestart=no\n")
+    engine = manager.run("systemctl daemon-reload; systemctl show -P MainPID docker")
+    manager.run(f"kill -KILL {engine}")
+    manager.until(f"[ ! -e /proc/{engine} ]; systemctl is-active docker")
+    manager.run(f"rm {drop_in}; systemctl daemon-reload; systemctl reset-failed")
+    assert_working(*machines)
+
+    # Like a reverse proxy, this container polls the API until Docker stops it.
+    poll = f"while sleep 0.2; do chroot /host {CURL} http://docker/networks; done"
+    manager.run(f"docker run -d --rm --stop-timeout 2 -v /:/host:ro {IMAGE} sh -c '{poll}'")
+    manager.until("docker logs $(docker ps -lq)", "blue")
+    assert_docker_stays_stopped(manager)
+    manager.run("systemctl restart swarm")
+    manager.until("swarm node ls; swarm network ls; swarm service ps web")
+    manager.attempt("swarm doctor")
+    assert manager.run("systemctl show -P ActiveState docker") == "inactive"
+    manager.run("systemctl enable --now docker.service; swarm docker-socket off")
+    assert_working(*machines)
 
 
 @pytest.mark.release

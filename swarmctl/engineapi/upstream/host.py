@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from swarm.docker import activation
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import UnavailableError
 from swarm.net.sockets import connect_unix
@@ -98,6 +99,7 @@ class HostEngine:
         if path is None:
             raise RefusedError(503, NO_ENGINE)
         try:
+            await activation.admit(path)
             return await connect_unix(path)
         except OSError as error:
             raise RefusedError(503, f"cannot connect to {path}: {error.strerror}") from error
