@@ -27,3 +27,11 @@ class Code(StrEnum):
     ENGINE_SETTING = "engine-setting"
     NETWORK_ID = "network-id"
     DIFFERENT = "different"
+
+
+class Loss(StrEnum):
+    """A protection that a migration would end. The playbook stops unless the user accepts it."""
+
+    ENCRYPTION = "encryption"
+    AUTHORIZATION = "authorization"
+    FIREWALL = "firewall"

@@ -34,6 +34,7 @@ class Check:
         node: the ID of the affected node.
         service: the ID of the affected service.
         is_note: whether this is a warning about something that may be intended.
+        opens_ports: whether this is about a firewall rule that no longer protects published ports.
     """
 
     name: str
@@ -46,6 +47,7 @@ class Check:
     node: str = ""
     service: str = ""
     is_note: bool = False
+    opens_ports: bool = False
 
     def about(self, *, node: str = "", service: str = "") -> Check:
         return replace(self, node=node, service=service)

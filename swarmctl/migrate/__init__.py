@@ -11,7 +11,8 @@ because ``journal`` records its progress. ``docs/start/migrate.md`` describes th
 - ``bridging`` finds the containers for which a network should stay bridged, and ``additions``
   carries their routes over.
 - ``adoption``, ``dockerd`` and ``leftovers`` end swarm mode without stopping the tasks.
-  ``stopped`` keeps that from starting other containers.
+  ``stopped`` keeps that from starting other containers. ``launch`` predicts Docker's next command
+  line, ``trial`` tries it out, and ``starts`` runs it.
 - ``attached`` reconnects standalone containers, with ``network_ids`` for those that give an ID.
 - ``plain_docker`` redirects Docker's socket, and ``socket_holders`` restarts its users.
 - ``pauses`` keeps the tasks on other nodes in place.

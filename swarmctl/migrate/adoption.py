@@ -13,11 +13,12 @@ from typing import Final
 
 from swarm.contract import REPLACE_SUFFIX
 from swarm.docker.client import EngineError
-from swarm.errors import DeadlineError
+from swarm.errors import DeadlineError, HostError
 from swarmctl.migrate import leftovers, network_ids, stopped
 from swarmctl.migrate.dockerd import Config, Dockerd
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.journal import Plan, Record
+from swarmctl.migrate.starts import Start
 
 POLL_SECONDS: Final = 0.02
 """Polling interval while Docker restarts. It is short because containers are offline then."""
@@ -29,7 +30,7 @@ The endpoint of a starting or stopping container is also briefly unowned.
 """
 
 
-def kill_engine(host: Host, record: Record, plan: Plan, config: Config) -> None:
+def kill_engine(host: Host, record: Record, plan: Plan, config: Config) -> Start | None:
     """Kill Docker and restart it outside swarm mode, unless that has already happened.
 
     Docker's swarm files do not change after this.
@@ -37,13 +38,15 @@ def kill_engine(host: Host, record: Record, plan: Plan, config: Config) -> None:
     # The order matters: Docker refuses to start with both live-restore and a swarm.
     if host.move_files_aside(record):
         config.set_live_restore(value=True)
-        _restart_engine(host, plan)
+        return _restart_engine(host, plan)
+    return None
 
 
-def release_containers(host: Host, plan: Plan) -> None:
+def release_containers(host: Host, plan: Plan, start: Start | None) -> None:
     """Wait for Docker, then disconnect containers from the remains of its overlay networks."""
     docker = host.docker
-    _await_engine(host)
+    if start is not None:
+        _await_engine(host, start)
     dockerd = Dockerd(docker)
     networks = docker.call("GET", "/networks")
     local_names = {network["Name"] for network in networks if network["Scope"] == "local"}
@@ -91,8 +94,7 @@ def free_leaked_ports(host: Host, plan: Plan, config: Config) -> None:
     for name in leaked:  # otherwise the new engine would bind their ports again
         host.docker.disconnect(name, "docker_gwbridge")
     config.set_live_restore(value=True)
-    _restart_engine(host, plan)
-    _await_engine(host)
+    _await_engine(host, _restart_engine(host, plan))
 
 
 def _unowned_gateways(host: Host) -> set[str]:
@@ -104,15 +106,25 @@ def _unowned_gateways(host: Host) -> set[str]:
     return set()
 
 
-def _restart_engine(host: Host, plan: Plan) -> None:
+def _restart_engine(host: Host, plan: Plan) -> Start:
     stopped.suspend_policies(host.docker, plan.restart_policies)
     write_modes = partial(network_ids.write_modes, host.journal.root, plan.network_modes)
     write_modes()  # in case this command is interrupted; a running dockerd may overwrite them
-    Dockerd(host.docker).restart(partial(host.wait, pause=POLL_SECONDS), write_modes)
+    return Dockerd(host.docker).restart(partial(host.wait, pause=POLL_SECONDS), write_modes)
 
 
-def _await_engine(host: Host) -> None:
-    host.wait(lambda: "" if host.docker.answers() else "Docker to start", pause=POLL_SECONDS)
+def _await_engine(host: Host, start: Start) -> None:
+    def pending() -> str:
+        if start.is_ready(host.docker):
+            return ""
+        if start.has_failed():
+            raise HostError(start.explain())
+        return "Docker to start"
+
+    try:
+        host.wait(pending, pause=POLL_SECONDS)
+    except DeadlineError as error:
+        raise HostError(f"{error}. {start.explain()}") from error
 
 
 def restore_config(host: Host, config: Config) -> None:

@@ -10,7 +10,7 @@ from typing import Any, Final
 from swarm.api.overswarm.v1.migration_pb2 import NodeWorkload
 from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import PermissionDeniedError, PreconditionError
-from swarm.reports.migration import Code
+from swarm.reports.migration import Code, Loss
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.local.firewall import check_firewall
 from swarmctl.migrate import bridging, engine_settings, network_ids, probes
@@ -163,7 +163,8 @@ def _host_changes(docker: Docker, plan: Plan) -> Iterator[Finding]:
         if check.status is not Status.OK:
             node = Subject.of_engine(docker.call("GET", "/info"))
             advice = check.fix or "look for rules that name docker_gwbridge or its subnet"
-            yield node.warning(Code.FIREWALL, check.text, advice)
+            loss = Loss.FIREWALL if check.opens_ports else None
+            yield node.warning(Code.FIREWALL, check.text, advice, loss)
     yield from engine_settings.findings(docker, plan)
     yield from network_ids.findings(docker, restarts_engine=plan.adopts)
 

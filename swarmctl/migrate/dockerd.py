@@ -14,9 +14,9 @@ import json
 import os
 import re
 import signal
-import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, Final
@@ -24,24 +24,25 @@ from typing import Any, Final
 from swarm.docker.process import (
     DEFAULT_CONFIG,
     answering_process,
-    flag_values,
+    exec_root,
     launched_at,
     parse_settings,
-    read_strings,
     setting,
 )
 from swarm.docker.reloads import lost_on_reload, release_of
 from swarm.errors import HostError
+from swarm.linux import systemd
 from swarm.util.files import replace_file
 from swarmctl.migrate.docker import CALL_TIMEOUT, Docker
+from swarmctl.migrate.launch import Launch, WouldNotStartError, next_launch
+from swarmctl.migrate.starts import DirectStart, Start, UnitStart
+from swarmctl.migrate.trial import try_start
 
 LIVE_RESTORE: Final = "live-restore"
-VALIDATES: Final = (23,)
-"""First Docker version with ``dockerd --validate``."""
 SEVERAL_GATEWAYS: Final = (28,)
 """First Docker version in which host-gateway has an IPv6 address too."""
 
-_NAMESPACES: Final = {"mnt": "mount", "pid": "pid", "net": "net", "uts": "uts", "ipc": "ipc"}
+_FILE_SETTINGS: Final = ("seccomp-profile", "tlscacert", "tlscert", "tlskey")
 _SUPERVISORS: Final = frozenset({"runsv", "s6-supervise", "supervisord", "supervise-daemo"})
 
 
@@ -95,8 +96,8 @@ class Dockerd:
         with _errors(f"find the process behind {docker.path}"):
             self.pid = answering_process(docker.path, CALL_TIMEOUT)
             self.proc = Path(f"/proc/{self.pid}")
-            self._argv = read_strings(self.proc / "cmdline")
-            self._program = (self.proc / "exe").readlink()
+            self._running = Launch.of_process(self.proc)
+            self._program = self._running.program
             groups = (self.proc / "cgroup").read_text().split()
         self._docker = docker
         self.root = self.proc / "root"
@@ -104,7 +105,9 @@ class Dockerd:
         self.unit = next((unit for unit in units if _show(unit, "MainPID") == str(self.pid)), "")
 
     def config(self) -> Config:
-        path = os.path.realpath(self.proc / "cwd" / (self._flag("config-file") or DEFAULT_CONFIG))
+        """Return the configuration file that dockerd will read when it starts next."""
+        name = self._next.flag("config-file") or DEFAULT_CONFIG
+        path = os.path.realpath(self.proc / "cwd" / name)
         return Config(path=path, original=_read(path))
 
     def pinned_settings(self) -> dict[str, Any]:
@@ -132,9 +135,10 @@ class Dockerd:
 
     def netns_dir(self) -> str:
         """Return the directory of dockerd's network namespaces, relative to :attr:`root`."""
-        chosen = self._flag("exec-root") or parse_settings(self.config().original).get("exec-root")
+        with _errors("read Docker's configuration"):
+            chosen = exec_root(self.proc)
         # Avoid /var/run: it is an absolute symlink, which would resolve outside dockerd's root.
-        return f"{chosen or '/run/docker'}/netns".replace("/var/run/", "/run/", 1)
+        return f"{chosen}/netns".replace("/var/run/", "/run/", 1)
 
     def obstacles(self) -> Iterator[str]:
         """Yield the reasons why dockerd cannot be restarted safely."""
@@ -150,7 +154,7 @@ class Dockerd:
             parent = self._parent()
             if parent in _SUPERVISORS:
                 yield f"Docker is run by {parent}, not by systemd"
-        if any(argument.startswith(f"--{LIVE_RESTORE}") for argument in self._argv):
+        if any(argument.startswith(f"--{LIVE_RESTORE}") for argument in self._next.arguments):
             yield f"Docker's command line sets --{LIVE_RESTORE}"
         try:
             config = self.config()
@@ -161,39 +165,47 @@ class Dockerd:
         directory = next(ancestor for ancestor in Path(config.path).parents if ancestor.exists())
         if not os.access(directory, os.W_OK) or is_mount_point(Path(config.path)):
             yield f"{config.path} cannot be replaced"
-        if complaint := self._validate():
-            yield f"Docker would not start with its current configuration ({complaint})"
 
-    def _validate(self) -> str:
-        """Return dockerd's objection to a configuration that was edited since its start, if any."""
-        release = self._release()
-        is_dockerd = self._program.name == "dockerd"
-        if not is_dockerd or release < VALIDATES or self.edited_files() != [self.config().path]:
-            return ""  # After an edit of the unit, the next command line is unknown.
-        command = [str(self._program), *self._argv[1:], "--validate"]
-        with _errors("validate Docker's configuration"):
-            result = subprocess.run(
-                command,
-                cwd=self.proc / "cwd",
-                env=self._environment(),
-                capture_output=True,
-                text=True,
-                check=False,
-            )
-        return result.stderr.strip().rpartition("\n")[2] if result.returncode else ""
+    def try_edits(self) -> str:
+        """Check a configuration that has changed since the start. Raises WouldNotStartError.
+
+        Returns the reason if it could not be checked, and "" otherwise.
+        """
+        launch = self._next
+        config = self.config()
+        settings = parse_settings(config.original)
+        named = [launch.flag(key) or settings.get(key) for key in _FILE_SETTINGS]
+        link = launch.flag("config-file") or DEFAULT_CONFIG
+        paths = [config.path, link, *launch.files, *map(str, filter(None, named))]
+        if launch.arguments == self._running.arguments and not any(map(self._has_changed, paths)):
+            return ""
+        try:
+            try_start(self._docker, self.proc, launch, settings | {LIVE_RESTORE: True})
+        except WouldNotStartError:
+            raise
+        except (HostError, OSError) as error:
+            return str(error)
+        if launch.wrapper and any(map(self._has_changed, launch.files)):
+            return f"{launch.wrapper} decides dockerd's command line"
+        return ""
 
     def edited_files(self) -> list[str]:
         """Return the configuration and unit files that have changed since dockerd started."""
-        paths = [self.config().path]
-        if self.unit:
-            words = _show(self.unit, "FragmentPath,DropInPaths,EnvironmentFiles").split()
-            paths += [word for word in words if word.startswith("/")]
-        edited = []
-        for path in paths:
-            with contextlib.suppress(OSError):  # the file is optional
-                if Path(path).stat().st_mtime > launched_at(self.proc):
-                    edited.append(path)
-        return edited
+        paths = [self.config().path, *self._next.files]
+        return [path for path in paths if Path(path).exists() and self._has_changed(path)]
+
+    def _has_changed(self, name: str) -> bool:
+        """Return whether a file may have been written, replaced or deleted since the start."""
+        path = self._running.directory / name
+        with contextlib.suppress(OSError):
+            status = path.lstat() if path.exists() else path.parent.stat()
+            return status.st_ctime > launched_at(self.proc)
+        return path.exists()  # The setting pidfile has changed.
+
+    @cached_property
+    def _next(self) -> Launch:
+        with _errors("read Docker's unit"):
+            return next_launch(self.unit, self._running) if self.unit else self._running
 
     def listeners(self) -> list[str]:
         """Return the addresses of the engine's API: paths of sockets, and ``tcp://`` URLs."""
@@ -229,71 +241,24 @@ class Dockerd:
 
     def restart(
         self, wait: Callable[[Callable[[], str]], None], meanwhile: Callable[[], None]
-    ) -> None:
+    ) -> Start:
         """Kill dockerd and start it again, without waiting until it is ready.
 
         ``wait`` is :meth:`Host.wait`. ``meanwhile`` is called while no dockerd runs.
         """
         with _errors("restart Docker"), contextlib.ExitStack() as stack:
-            start = self._systemd_start if self.unit else self._own_start(stack)
+            start: Start
+            if self.unit:
+                start = UnitStart(self.proc, self.config().path, self.unit)
+            else:
+                start = DirectStart(self.proc, self.config().path, stack)
             os.kill(self.pid, signal.SIGKILL)
             wait(lambda: "Docker to end" if self.proc.exists() else "")
             try:
                 meanwhile()
             finally:
-                start()
-
-    def _systemd_start(self) -> None:
-        command = [
-            "systemctl",
-            "restart",
-            "--no-block",
-            "--job-mode=ignore-dependencies",
-            self.unit,
-        ]
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-        if result.returncode:
-            raise HostError(f"cannot start {self.unit}: {result.stderr.strip()}")
-
-    def _own_start(self, stack: contextlib.ExitStack) -> Callable[[], None]:
-        """Return a function that restarts dockerd without systemd.
-
-        It reuses the current arguments, environment, namespaces and log file.
-        """
-        command = ["nsenter"]
-        descriptors = []
-        directory = (self.proc / "cwd").readlink()
-        for kind, option in _NAMESPACES.items():
-            if not (self.proc / "ns" / kind).samefile(f"/proc/self/ns/{kind}"):
-                descriptor = os.open(self.proc / "ns" / kind, os.O_RDONLY)
-                stack.callback(os.close, descriptor)
-                descriptors.append(descriptor)
-                command.append(f"--{option}=/proc/self/fd/{descriptor}")
-        environment = self._environment()
-        log = self.proc / "fd/2"
-        output_path = log if log.is_file() else Path(os.devnull)
-        output = stack.enter_context(output_path.open("ab"))
-
-        def start() -> None:
-            subprocess.run(
-                ["setsid", "--fork", *command, str(self._program), *self._argv[1:]],
-                cwd=directory,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                pass_fds=descriptors,
-                check=False,
-            )
-
+                start.begin()
         return start
-
-    def _environment(self) -> dict[str, str]:
-        pairs = (entry.partition("=") for entry in read_strings(self.proc / "environ"))
-        return {name: value for name, _, value in pairs}
-
-    def _flag(self, name: str) -> str:
-        return next(flag_values(self._argv, name), "")
 
     def _parent(self) -> str:
         with contextlib.suppress(OSError):
@@ -314,11 +279,9 @@ def is_mount_point(path: Path) -> bool:
 
 
 def _show(unit: str, properties: str) -> str:
-    command = ["systemctl", "show", "--value", f"--property={properties}", "--", unit]
-    try:
-        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
-    except FileNotFoundError:
-        return ""
+    with contextlib.suppress(HostError):
+        return "\n".join(systemd.show(unit, properties)[0].values())
+    return ""
 
 
 def _read(path: str) -> str | None:

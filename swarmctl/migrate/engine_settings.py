@@ -17,7 +17,7 @@ from swarm.contract import DOCKER_SOCKET, ENCRYPTED_OPTION, RUN_DIR, TASK_LABEL
 from swarm.docker.network_options import is_overlay_option
 from swarm.docker.process import setting
 from swarm.errors import HostError
-from swarm.reports.migration import Code
+from swarm.reports.migration import Code, Loss
 from swarmctl.migrate import plain_docker
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.dockerd import Dockerd
@@ -49,6 +49,11 @@ def findings(docker: Docker, plan: Plan) -> Iterator[Finding]:
     if problem := extra_access(docker.path):
         advice = "add those users to the group docker, and such containers with --group-add"
         yield node.warning(Code.API_ACCESS, problem, advice)
+    if plan.untried:
+        problem = f"it is unknown whether Docker starts with its new settings, as {plan.untried}"
+        advice = "revert the changes, or migrate with --drain, which does not restart Docker"
+        yield node.warning(Code.ENGINE_SETTING, problem, advice)
+    yield from judge_plugins(info)
     try:
         dockerd = Dockerd(docker)
         yield from judge_settings(info, dockerd.proc)
@@ -70,8 +75,8 @@ def findings(docker: Docker, plan: Plan) -> Iterator[Finding]:
         yield node.warning(Code.ENGINE_SETTING, problem, advice)
 
 
-def judge_settings(info: Mapping[str, Any], proc: Path) -> Iterator[Finding]:
-    """Yield a finding for each setting of dockerd that stops applying to the swarm."""
+def judge_plugins(info: Mapping[str, Any]) -> Iterator[Finding]:
+    """Yield a finding if Docker has authorization plugins."""
     node = Subject.of_engine(info)
     if plugins := ", ".join(info["Plugins"].get("Authorization") or ()):
         problem = f"requests about the swarm will bypass Docker's authorization plugins ({plugins})"
@@ -79,7 +84,12 @@ def judge_settings(info: Mapping[str, Any], proc: Path) -> Iterator[Finding]:
             "remove the restricted users from the group docker, and give them certificates for"
             " api-addr from 'swarm client-cert create --docker read-only NAME'"
         )
-        yield node.warning(Code.API_ACCESS, problem, advice)
+        yield node.warning(Code.API_ACCESS, problem, advice, Loss.AUTHORIZATION)
+
+
+def judge_settings(info: Mapping[str, Any], proc: Path) -> Iterator[Finding]:
+    """Yield a finding for each setting of dockerd that stops applying to the swarm."""
+    node = Subject.of_engine(info)
     for key, advice in _ENGINE_ONLY.items():
         if setting(proc, key):
             problem = f"Docker's setting {key} will no longer cover the swarm"
@@ -93,7 +103,8 @@ def judge_settings(info: Mapping[str, Any], proc: Path) -> Iterator[Finding]:
                 " send unencrypted traffic, which the nodes on Docker drop"
             )
         if is_overlay_option(key):
-            yield node.warning(Code.ENGINE_SETTING, problem, advice)
+            loss = Loss.ENCRYPTION if key == ENCRYPTED_OPTION else None
+            yield node.warning(Code.ENGINE_SETTING, problem, advice, loss)
 
 
 def _overlay_defaults(proc: Path) -> dict[str, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeAlias
 
-from swarm.reports.migration import Code
+from swarm.reports.migration import Code, Loss
 from swarmctl.migrate.docker import hostname
 
 Finding: TypeAlias = dict[str, str]
@@ -41,8 +41,9 @@ class Subject(NamedTuple):
             "Advice": advice,
         }
 
-    def warning(self, code: Code, problem: str, advice: str) -> Finding:
-        return self.error(code, problem, advice) | {"Severity": "warning"}
+    def warning(self, code: Code, problem: str, advice: str, loss: Loss | None = None) -> Finding:
+        finding = self.error(code, problem, advice) | {"Severity": "warning"}
+        return finding | {"Loss": loss} if loss else finding
 
 
 def late_warning(finding: Finding) -> str:

@@ -183,12 +183,14 @@ def _switch_to_daemon(host: Host, record: Record, plan: Plan) -> None:
         host.progress.step(
             f"Taking Docker out of swarm mode; its files move to {host.journal.aside}"
         )
+        start = None
         if plan.config is not None:
-            adoption.kill_engine(host, record, plan, plan.config)
+            start = adoption.kill_engine(host, record, plan, plan.config)
         else:
             host.leave_swarm_mode(record)
         with ThreadPoolExecutor(1) as pool:
-            released = pool.submit(adoption.release_containers, host, plan) if plan.adopts else None
+            release = partial(adoption.release_containers, host, plan, start)
+            released = pool.submit(release) if plan.adopts else None
             state = takeover.converted(host, record, plan) if record.manager else b""
             if released is not None:
                 released.result()

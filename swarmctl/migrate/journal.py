@@ -86,6 +86,7 @@ class Plan:
         drains: the node is drained.
         config: Docker's configuration, if the tasks are adopted.
         obstacles: why the tasks cannot be adopted.
+        untried: why Docker's changed configuration could not be tried.
         dependents: units that systemd may restart with Docker.
         redirects_socket: the migration gives Docker's socket to our daemon.
         awaits_promotion: containers with Docker's socket stay until the node is a manager again.
@@ -104,6 +105,7 @@ class Plan:
     drains: bool = False
     config: Config | None = None
     obstacles: tuple[str, ...] = ()
+    untried: str = ""
     dependents: tuple[str, ...] = ()
     redirects_socket: bool = False
     awaits_promotion: bool = False

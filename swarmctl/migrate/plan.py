@@ -54,6 +54,7 @@ def make_plan(docker: Docker, *, drain: bool, networks: NetworkChoice) -> Plan:
             dockerd = Dockerd(docker)
             plan.obstacles = (*_obstacles(docker, before), *dockerd.obstacles())
             if not plan.obstacles:
+                plan.untried = dockerd.try_edits()
                 plan.lost_on_reload = dockerd.lost_on_reload()
                 plan.config = replace(
                     dockerd.config(), pinned=json.dumps(dockerd.pinned_settings())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from support.docker.docker_swarm import stack_files
 from support.hosts.playbooks import controller_of
@@ -13,7 +15,6 @@ pytestmark = [
     pytest.mark.lab,
     pytest.mark.interop,
     pytest.mark.long,
-    pytest.mark.release,
     pytest.mark.timeout(1200),
     pytest.mark.xdist_group("package"),
 ]
@@ -24,6 +25,17 @@ KEPT = (
     "docker inspect -f '{{.Id}} {{.State.StartedAt}} "
     "{{.NetworkSettings.Networks.shop_blue.IPAddress}}'"
     " $(docker ps -q -f name=shop_web -f name=shop_db -f name=guest) | sort"
+)
+CONFIG = "/etc/docker/daemon.json"
+DROP_IN = "/etc/systemd/system/docker.service.d/edit.conf"
+COMMAND = "[Service]\nExecStart=\nExecStart=/usr/sbin/dockerd -H fd://"
+BROKEN_EDITS = (
+    (CONFIG, '{"log-opts": {"max-size": "10m", "max-files": "3"}}', "max-files"),
+    (CONFIG, '{"storage-driver": "overlay3"}', "driver not supported"),
+    (CONFIG, '{"hosts": ["unix:///run/docker.sock"]}', "hosts is set both"),
+    (CONFIG, '{"data-root": "/srv/docker"}', "hides the containers"),
+    ("/etc/default/docker", 'DOCKER_OPTS="--default-runtime nvidia"', "nvidia"),
+    (DROP_IN, f"{COMMAND} --log-drivr local", "log-drivr"),
 )
 MACS = (
     "for id in $(docker ps -q -f name=shop_db -f name=guest); do"
@@ -56,6 +68,7 @@ def await_working(host: SystemdHost) -> None:
         host.until(f"curl -fsS -m 3 http://{host.address}:{port}", "page")
 
 
+@pytest.mark.release
 def test_one_host_is_migrated_reboots_and_goes_back(host, controller):
     for name, text in stack_files("/var/run/docker.sock").items():
         # The proxy has to return after the reboot.
@@ -78,9 +91,16 @@ def test_one_host_is_migrated_reboots_and_goes_back(host, controller):
     assert host.run("ls /run/docker*.sock") == "/run/docker.sock"
     host.run("docker rm -f brief")
 
+    host.run("iptables -I DOCKER-USER -o docker_gwbridge -p tcp --dport 7000 -j DROP")
+    refusal = controller.play(
+        "migrate", [host], fails=True, overswarm_accepted_losses=["encryption"]
+    )
+    assert "adding firewall to the list overswarm_accepted_losses" in refusal
+    assert "Started: false" in host.run("swarm migrate status")
+
     before = host.run(KEPT)
     macs = host.run(MACS)
-    controller.play("migrate", [host])
+    controller.play("migrate", [host], overswarm_accepted_losses=["firewall"])
     assert host.run(MACS) == macs
     assert "no steps remain" in host.run("swarm migrate")
     assert "shop_web" in host.run("docker service ls")
@@ -104,6 +124,7 @@ def test_one_host_is_migrated_reboots_and_goes_back(host, controller):
     await_working(host)
 
 
+@pytest.mark.release
 def test_a_host_without_tasks_is_migrated_again_after_a_purge(host, package):
     host.run("cat > overswarm.deb", package.read_bytes())
     host.run("docker network create --attachable project")  # as Compose 1 does
@@ -117,3 +138,42 @@ def test_a_host_without_tasks_is_migrated_again_after_a_purge(host, package):
         assert ("keys of an earlier swarm" in host.run("swarm migrate")) == has_leftovers
         assert host.run(endpoint) == before
     host.run("ls /var/lib/docker/swarm.before-overswarm.*/certificates/swarm-node.key")
+
+
+@pytest.mark.parametrize(
+    "edits",
+    [
+        pytest.param(BROKEN_EDITS[:1], id="one"),
+        pytest.param(BROKEN_EDITS, id="all", marks=pytest.mark.release),
+    ],
+)
+def test_edits_are_tried_and_a_failed_start_has_a_remedy(host, package, edits):
+    def write(path: str, text: str) -> None:
+        host.run(f"install -Dm644 /dev/stdin {path}; systemctl daemon-reload", text.encode())
+
+    host.run(f"docker swarm init --advertise-addr {host.address} --dispatcher-heartbeat 60s")
+    host.run(f"docker service create -d --no-resolve-image --name web --init {IMAGE} sleep 9999")
+    host.run("cat > overswarm.deb; dpkg --force-unsafe-io -i overswarm.deb", package.read_bytes())
+    host.until("docker service ls", "1/1")
+    task = "docker inspect -f '{{.Id}} {{.State.Pid}}' $(docker ps -q)"
+    before = host.run(task)
+    assert "warning" not in host.run("swarm migrate check")
+
+    for path, text, error in edits:
+        write(path, text)
+        refusal = host.attempt("swarm migrate")
+        assert refusal.returncode == 2, refusal.stdout
+        assert error in refusal.stdout.partition("would not start")[2]
+        host.run(f"rm {path}")
+
+    # These edits are valid, but no check can foresee what ExecStartPre does.
+    write(CONFIG, '{"log-opts": {"max-size": "10m"}}')
+    command = f'{COMMAND} --containerd=/run/containerd/containerd.sock --label "rack=a b"'
+    write(DROP_IN, f"{command}\nExecStartPre=/bin/sed -i s/max-size/max-sise/ {CONFIG}\n")
+    failure = host.attempt("swarm migrate").stdout
+    assert "it is unknown" not in failure
+    assert "unknown log opt 'max-sise'" in failure.partition("Docker has not started again")[2]
+    host.run(f"sed -i /ExecStartPre/d {DROP_IN}; sed -i s/max-sise/max-size/ {CONFIG}")
+    host.run(re.search(r'start Docker with "(.*?)"', failure)[1])
+    host.run("swarm migrate")
+    assert host.run(task) == before

@@ -123,7 +123,8 @@ def _differences(table: Filter, flow: _Flow) -> Iterator[Check]:
         else:
             effect = "closed ports may be open"
         text = f"{table.describe(rule)} matches only Docker Swarm's routing mesh, so {effect}"
-        yield warning("firewall", text, _copy_advice(table, rule, flow.ours))
+        check = warning("firewall", text, _copy_advice(table, rule, flow.ours))
+        yield replace(check, opens_ports=rule.target not in {ACCEPT, RETURN})
     for rule in _unmatched(drops, flow.ours, dockers, flow.dockers):
         exemptions = [condition for condition in rule.conditions if condition.negated]
         if any(condition.holds(flow.dockers) is False for condition in exemptions):

@@ -7,7 +7,7 @@ import pytest
 from swarm.docker.process import setting
 from swarm.docker.reloads import configured_pools, lost_on_reload
 from swarm.errors import HostError
-from swarmctl.migrate.engine_settings import extra_access, judge_settings
+from swarmctl.migrate.engine_settings import extra_access, judge_plugins, judge_settings
 from swarmctl.migrate.network_ids import name_of
 
 HIDDEN = {"DefaultAddressPools": [{"Base": "invalid Prefix", "Size": 24}]}
@@ -80,7 +80,9 @@ def test_settings_that_stop_applying_are_announced(dockerd, settings, nodes, plu
         "Swarm": {"NodeID": "m", "Nodes": nodes},
         "Plugins": {"Authorization": plugins},
     }
-    findings = judge_settings(info, dockerd(settings))
+    findings = [*judge_plugins(info), *judge_settings(info, dockerd(settings))]
+    losses = [finding["Loss"] for finding in findings if "Loss" in finding]
+    assert losses == ["authorization"] * bool(plugins) + ["encryption"] * ("overlay=" in settings)
     assert [f"{finding['Severity']} {finding['Code']}" for finding in findings] == expected
 
 

@@ -41,6 +41,8 @@ overswarm_drain: false
 # Networks stay bridged if one of their containers has NET_ADMIN. These lists of names override that.
 overswarm_bridged: []
 overswarm_routed: []
+# The protections that the migration may end: some of encryption, authorization and firewall.
+overswarm_accepted_losses: []
 
 # upgrade.yml
 # Required. Keep it in a vault.

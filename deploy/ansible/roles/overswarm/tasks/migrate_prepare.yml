@@ -26,6 +26,19 @@
     msg: "{{ overswarm_status.Findings + overswarm_status.Plan }}"
   failed_when: not overswarm_status.Ready
 
+- name: Stop before a protection is lost
+  ansible.builtin.assert:
+    that: overswarm_losses | length == 0
+    fail_msg: >-
+      The migration would end a protection: {{ overswarm_losses | map(attribute='Problem') | join('; ') }}.
+      Follow the advice above, or accept that by adding
+      {{ overswarm_losses | map(attribute='Loss') | unique | join(' and ') }} to the list overswarm_accepted_losses.
+    quiet: true
+  vars:
+    overswarm_losses: >-
+      {{ overswarm_status.Findings | selectattr('Loss', 'defined')
+         | rejectattr('Loss', 'in', overswarm_accepted_losses) | list }}
+
 # An election may follow an interrupted takeover, which must continue where it began.
 - name: Choose the host that takes the swarm over
   ansible.builtin.group_by: {key: overswarm_first}
