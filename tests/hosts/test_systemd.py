@@ -127,7 +127,7 @@ def assert_working(manager, worker):
 def assert_docker_stays_stopped(host):
     """Stop Docker under an open event stream, for longer than our processes take to reconnect."""
     host.run(f"systemd-run --collect --unit events {CURL} -No /run/events http://docker/events")
-    host.until("docker exec unrelated true; cat /run/events", "exec_start")
+    host.until("docker exec unrelated echo; cat /run/events", "exec_start")
     host.run("systemctl stop docker")
     host.until("swarm info", "has not answered")
     states = host.run("sleep 5; systemctl show -P ActiveState docker docker.socket events")
@@ -228,7 +228,7 @@ def test_a_manager_leaves_docker_stopped_but_starts_it_at_boot_and_after_a_crash
     assert_working(*machines)
 
     # Like a reverse proxy, this container polls the API until Docker stops it.
-    poll = f"while sleep 0.2; do chroot /host {CURL} http://docker/networks; done"
+    poll = f"while sleep 0.2; do busybox chroot /host {CURL} http://docker/networks; done"
     manager.run(f"docker run -d --rm --stop-timeout 2 -v /:/host:ro {IMAGE} sh -c '{poll}'")
     manager.until("docker logs $(docker ps -lq)", "blue")
     assert_docker_stays_stopped(manager)
