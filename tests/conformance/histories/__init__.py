@@ -6,6 +6,7 @@
 - ``player``: plays them on a ``cluster``, with ``commands`` for the stock ``client``.
 - ``settling``: decides when a step's result can be observed.
 - ``archive``: stores the observations.
+- ``options``: the command line, which ``container_histories`` shares.
 - ``comparison``: defines a worse result, which always fails.
 - ``rules``: the other differences that are accepted.
 - ``verdict``: applies both to a whole history.

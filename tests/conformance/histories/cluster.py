@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import http.client
 import json
-import socket
 import tempfile
 import threading
 import time
@@ -18,11 +16,11 @@ from urllib.parse import quote
 from support.docker.mixed import engine_lab
 
 from conformance import swarms
+from conformance.api import REQUEST_TIMEOUT, get
 from conformance.histories.commands import INTERNAL_NETWORK, NETWORK, image_name
 from conformance.histories.model import Image, Task
 
 POLL_INTERVAL = 2
-REQUEST_TIMEOUT = 180
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +49,7 @@ class Cluster:
         self.folder = folder
         self.is_interrupted = False
         self._engines = list(hosts.engines.values())
-        self._roles = {node["ID"]: node["Spec"]["Role"] for node in _get(self.api, "nodes")}
+        self._roles = {node["ID"]: node["Spec"]["Role"] for node in get(self.api, "nodes")}
         self._lock = threading.Lock()
         self._polled_at = 0.0
         self._statuses: dict[str, Status] = {}
@@ -77,7 +75,7 @@ class Cluster:
         filters = json.dumps({"label": [f"com.docker.swarm.service.name={service}"]})
         versions = []
         for engine in self._engines:
-            containers = _get(str(engine.socket), f"containers/json?filters={quote(filters)}")
+            containers = get(str(engine.socket), f"containers/json?filters={quote(filters)}")
             versions += [int(container["Labels"]["version"]) for container in containers]
         return sorted(versions)
 
@@ -94,8 +92,8 @@ class Cluster:
 
     def _poll(self) -> None:
         now = time.monotonic()
-        services = _get(self.api, "services")
-        tasks = sorted(_get(self.api, "tasks"), key=lambda task: task["CreatedAt"])
+        services = get(self.api, "services")
+        tasks = sorted(get(self.api, "tasks"), key=lambda task: task["CreatedAt"])
         self._polled_at = now
         for service in services:
             spec, update = service["Spec"], service.get("UpdateStatus") or {}
@@ -133,14 +131,20 @@ def start_clusters() -> Iterator[tuple[Cluster, Cluster]]:
             yield _prepare(ours, Path(folder, "ours")), _prepare(docker, Path(folder, "docker"))
 
 
-def _prepare(hosts: swarms.Hosts, folder: Path) -> Cluster:
-    """Form a swarm, with the images and networks that histories use."""
+def form(hosts: swarms.Hosts, folder: Path) -> Cluster:
+    """Form a swarm of two hosts."""
     (folder / "work").mkdir(parents=True)
     hosts.roles = ("MANAGER", "WORKER1")
     hosts.form("MANAGER", folder)
     cluster = Cluster(hosts, folder)
     # A busy machine must not make a node look dead.
     cluster.docker("swarm", "update", "--dispatcher-heartbeat=1m")
+    return cluster
+
+
+def _prepare(hosts: swarms.Hosts, folder: Path) -> Cluster:
+    """Form a swarm, with the images and networks that histories use."""
+    cluster = form(hosts, folder)
     cluster.add_image(image_name(Image.EVERYWHERE))
     cluster.add_image(image_name(Image.MANAGER_ONLY), manager_only=True)
     cluster.docker("network", "create", "--driver=overlay", NETWORK)
@@ -157,15 +161,3 @@ def _prepare(hosts: swarms.Hosts, folder: Path) -> Cluster:
 
 def _version(task_spec: dict) -> int:
     return int(task_spec["ContainerSpec"]["Labels"]["version"])
-
-
-def _get(path: str, route: str) -> list[dict]:
-    with contextlib.closing(http.client.HTTPConnection("localhost")) as connection:
-        connection.sock = socket.socket(socket.AF_UNIX)
-        connection.sock.settimeout(REQUEST_TIMEOUT)
-        connection.sock.connect(path)
-        connection.request("GET", f"/v1.44/{route}")
-        response = connection.getresponse()
-        if response.status != 200:
-            raise ConnectionError(f"GET /{route}: {response.read().decode()}")
-        return json.load(response)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 
@@ -39,6 +40,21 @@ def _judge_pair(history: History, run: Run, reference: Run) -> Verdict:
         if unexplained:
             verdict.objections[index] = f"no rule for: {', '.join(sorted(unexplained))}"
     return verdict
+
+
+def summarize(verdicts: Sequence[Verdict], histories: int) -> tuple[str, bool]:
+    """Return the totals for each rule and result, and whether all histories have passed."""
+    passed = [verdict for verdict in verdicts if not verdict.objections]
+    rules = Counter(rule for verdict in passed for rule in verdict.rules or ["(no difference)"])
+    lines = [f"{count:5} {rule}" for rule, count in rules.most_common()]
+    results = {
+        "pass": len(passed),
+        "FAIL": len(verdicts) - len(passed),
+        "have not run on both": histories - len(verdicts),
+    }
+    totals = ", ".join(f"{count} {result}" for result, count in results.items() if count)
+    lines.append(f"Of {histories} histories, {totals}.")
+    return "\n".join(lines), len(passed) == histories
 
 
 def describe(history: History, run: Run, references: Sequence[Run], verdict: Verdict) -> str:
