@@ -10,7 +10,7 @@ CHECK_PRIVILEGES = $(PYTHON) -I swarm/linux/capabilities.py
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help privileges runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-machines test-distribution test-migration-kernel record check docs soak combinations projects histories endure bench install package image lock clean
+.PHONY: help privileges runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-machines test-distribution test-migration-kernel record check docs soak combinations projects histories container-histories endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -36,6 +36,7 @@ help:
 	@echo "  make combinations    random clusters with real packets, compared with a model: SEEDS=1000 FIRST=0"
 	@echo "  make projects        generated Compose projects, deployed with Compose and with swarm deploy: SEEDS=200 FIRST=0 (ARGS=--help)"
 	@echo "  make histories       random histories of services, compared with a real Docker swarm: SEEDS=300 FIRST=0 (ARGS=--help)"
+	@echo "  make container-histories  the same for standalone containers and their networks: SEEDS=40 FIRST=0 (ARGS=--help)"
 	@echo "  make endure          real daemons and engines under random operations and faults: MINUTES=30 SEED=1 (ARGS=--help)"
 	@echo "  make bench           measurements against a baseline: ONLY='traffic names' selects some, RUNS=3 repeats them"
 	@echo
@@ -169,9 +170,10 @@ projects: runtime $(PROGRAMS)
 	$(WITH_ENGINES) PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m support.projects --seeds $(SEEDS) --first $(FIRST) $(ARGS)
 
 histories: SEEDS = 300
-histories: privileges runtime $(PROGRAMS)
+container-histories: SEEDS = 40
+histories container-histories: privileges runtime $(PROGRAMS)
 	@bash deploy/packages.sh engine test
-	$(WITH_ENGINES) PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m conformance.histories --seeds $(SEEDS) --first $(FIRST) $(ARGS)
+	$(WITH_ENGINES) PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m conformance.$(subst -,_,$@) --seeds $(SEEDS) --first $(FIRST) $(ARGS)
 
 MINUTES ?= 30
 SEED ?= 1
