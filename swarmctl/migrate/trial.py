@@ -91,10 +91,10 @@ def try_start(docker: Docker, proc: Path, launch: Launch, settings: Mapping[str,
         HostError, OSError: no second engine can run on this host, so that remains unknown.
     """
     info = docker.call("GET", "/info")
+    options = _Options(launch.arguments, settings)
+    _check_storage(options, info)  # First, because even a validation sets userns-remap up.
     if release_of(info["ServerVersion"]) >= _VALIDATES:
         _validate(launch)
-    options = _Options(launch.arguments, settings)
-    _check_storage(options, info)
     _check_host(options, proc)
     _leave_out_plugins(options, docker, proc)
     root = Path(info["DockerRootDir"])

@@ -19,7 +19,7 @@ BROKEN = {
     "plugin opa": {"authorization-plugins": ["opa"]},
     "hides the containers": {"userns-remap": "nobody"},
 }
-VALID = {"log-opts": {"max-size": "10m"}, "metrics-addr": "192.0.2.1:9323", "debug": True}
+VALID = {"log-opts": {"max-size": "10m"}, "metrics-addr": "192.0.2.1:9400", "debug": True}
 
 
 def test_broken_edits_are_refused_and_a_valid_one_is_migrated() -> None:
