@@ -21,7 +21,7 @@ from agent.engines.adapter import Adapter, Podman
 from agent.engines.descriptions import Container
 from agent.engines.detect import EngineVersion, Event
 from agent.engines.facts import data_paths, engine_facts
-from agent.engines.plugin import NAME, has_other_plugins
+from agent.engines.plugin import NAME, caller, has_other_plugins
 from agent.engines.userns import IdMap, id_maps
 from agent.networks.network import is_overlay, overlay_network
 from swarm.contract import TASK_LABEL
@@ -273,7 +273,11 @@ class Docker(Adapter):
         return None
 
     async def data_root(self) -> str:
-        """Return Docker's data directory, or the default one if Docker has not reported it yet."""
+        """Return Docker's data directory, or the default one if it is unknown."""
+        if not self._data_root and (pid := caller.get()):  # A starting dockerd answers no requests.
+            with contextlib.suppress(OSError, HostError):
+                values = await on_disk(process.setting, Path(f"/proc/{pid}"), "data-root")
+                return str(next(iter(values), DATA_ROOT))
         if not self._data_root and self.version.api:
             with contextlib.suppress(TimeoutError, SwarmError):
                 await asyncio.wait_for(self.describe(), JOIN_SECONDS)

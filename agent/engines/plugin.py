@@ -14,6 +14,7 @@ import contextlib
 import os
 import socket
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,6 +34,9 @@ MAX_REQUEST: Final = 1 << 20
 _FIRST_DESCRIPTOR: Final = 3
 
 Call = Callable[[Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
+
+caller: ContextVar[int] = ContextVar("caller", default=0)
+"""The process ID of the dockerd whose call is being served, or 0 if it is unknown."""
 
 log = structlog.get_logger(component="engines")
 
@@ -103,6 +107,9 @@ async def serve(sock: socket.socket, calls: Mapping[str, Call]) -> None:
         call = calls.get(name)
         if call is None:
             raise web.HTTPNotFound(text=f"{name} is not implemented")
+        if connection := request.get_extra_info("socket"):
+            # Without a length, this returns only the first field, which is the process ID.
+            caller.set(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED))
         try:
             content = json_untrusted(await request.read() or b"{}")
             if not isinstance(content, dict):
