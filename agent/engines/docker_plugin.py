@@ -76,7 +76,7 @@ class DockerPlugin:
             checks_mac=lambda: not docker.version.api or docker.version.api >= (1, 48),
         )
         self.networks.reconnected = self._driver.turned_away.set
-        self._refused = RefusedConnections(engine, docker, self._driver.turned_away.set)
+        self._refused = RefusedConnections(engine, docker, gate, self._driver.turned_away.set)
         self._server: asyncio.Task[None] | None = None
         self._inode = 0  # The inode of the driver's socket.
         self._binding = asyncio.Lock()

@@ -22,6 +22,7 @@ from agent.engines.blank_endpoints import BlankEndpoints
 from agent.engines.docker import Docker, EngineNetwork
 from agent.engines.host import HostEngine
 from agent.engines.plugin import NAME, Call
+from agent.networks import NetworksGate
 from swarm.contract import BLANK_OPTION
 from swarm.docker.client import EngineError
 from swarm.errors import SwarmError
@@ -44,13 +45,16 @@ class RefusedConnections:
         due: set this event to trigger a search. A refusal does not name its container.
     """
 
-    def __init__(self, engine: HostEngine, docker: Docker, undone: Callable[[], None]) -> None:
+    def __init__(
+        self, engine: HostEngine, docker: Docker, gate: NetworksGate, undone: Callable[[], None]
+    ) -> None:
         self.due = asyncio.Event()
         self._engine = engine
         self._docker = docker
+        self._gate = gate
         self._undone = undone
         self._blanks = BlankEndpoints()
-        self._refused_ids: deque[object] = deque(maxlen=_REMEMBERED_ENDPOINTS)
+        self._refused_ids: deque[str] = deque(maxlen=_REMEMBERED_ENDPOINTS)
         self._found: dict[tuple[str, EngineNetwork], Any] = {}
         """The refused endpoints' settings, by container ID and network."""
 
@@ -59,13 +63,23 @@ class RefusedConnections:
         return {name: partial(self._call, name, call) for name, call in calls.items()}
 
     async def _call(self, name: str, call: Call, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        endpoint_id = str(request.get("EndpointID"))
+        if name == "NetworkDriver.Leave" and self._is_unfinished(endpoint_id):
+            # dockerd itself has failed to set the interface up, for example on an unknown sysctl.
+            self._refused_ids.append(endpoint_id)
+            self.due.set()
         try:
             return self._blanks.answer(name, request) or await call(request)
         except SwarmError:
             if name == "NetworkDriver.Join":  # By now, the container lists the endpoint's ID.
-                self._refused_ids.append(request.get("EndpointID"))
+                self._refused_ids.append(endpoint_id)
             self.due.set()
             raise
+
+    def _is_unfinished(self, endpoint_id: str) -> bool:
+        networks = self._gate.current
+        attachment = networks.local.attachment(endpoint_id) if networks else None
+        return attachment is not None and attachment.waiting and attachment.service is None
 
     async def run(self) -> None:
         """Search and undo whenever :attr:`due` is set, until cancelled."""

@@ -343,6 +343,9 @@ def test_a_refused_connect_changes_nothing(hosts: Engines, green: str) -> None:
     eventually(lambda: list(endpoints(hosts, "w1", "app")), ["blue"])
     assert "10.62.0" not in hosts.docker("w1", "exec", "app", "cat", "/etc/hosts")
     hosts.docker("w1", "exec", "app", "ping", "-c1", "-W5", hosts.address("m1"))
+    unknown = "--driver-opt=com.docker.network.endpoint.sysctls=net.ipv4.conf.IFNAME.nope=1"
+    assert "nope" in engine.attempt("network", "connect", unknown, "green", "app").stderr
+    eventually(lambda: list(endpoints(hosts, "w1", "app")), ["blue"])
     hosts.docker("w1", "restart", "-t0", "app", "limited")
     swarm_docker(hosts, "w1", "network", "connect", "--ip", "10.62.0.8", green[:10], "app")
     assert hosts.page("w1", "holder", "10.62.0.8").startswith("hello from")

@@ -14,7 +14,7 @@ from typing import Final
 from urllib.parse import quote
 
 from swarm.docker.convert import Json, fields
-from swarm.docker.network_copies import ENGINE_DRIVER, original_name
+from swarm.docker.network_copies import original_name
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.networking.added_subnets import copy_for, fixed_addresses
 from swarmctl.engineapi.networking.attachments import find_refusal, not_attachable
@@ -52,7 +52,7 @@ async def connect(call: Call) -> Response:
     if container["State"]["Running"]:
         await _check_running(call, container, network, endpoint)
         response = await _send(call, name, "connect", body)
-        if f"{ENGINE_DRIVER}: ".encode() in response.body:
+        if response.status != 200 and network.is_overlay:
             await _wait_for_undo(call, body, network)
         return response
     # If the container has this network already, the engine checks the settings but drops them.
@@ -131,7 +131,7 @@ def _refused(error: RefusedError, prefix: str = "") -> RefusedError:
 
 
 async def _wait_for_undo(call: Call, body: Json, network: ResolvedNetwork) -> None:
-    """Wait until the agent has removed a network that its driver refused from the container."""
+    """Wait until the agent has removed a refused network from the container."""
     for _ in range(round(UNDO_SECONDS / _PAUSE)):
         container = await _inspect(call, body)
         if container is None or _current_copy(container, network) is None:
