@@ -6,7 +6,7 @@ import json
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -23,7 +23,7 @@ from swarmctl.lab.engine import (
     missing_programs,
     start_engines,
 )
-from swarmctl.lab.processes import wait_until
+from swarmctl.lab.processes import processes_of, wait_until
 
 PEER: Final = "Docker Swarm"
 NETWORK: Final = "net"
@@ -81,6 +81,19 @@ class Swarm:
             for container in Client(engine.socket).api("GET /containers/json")
             if container["Labels"].get("com.docker.swarm.service.name") == service
         }
+
+    def running_tasks(self) -> dict[str, int]:
+        """Return the number of each service's running tasks, by its name."""
+        services = self.manager.api("GET /services?status=true")
+        return {each["Spec"]["Name"]: each["ServiceStatus"]["RunningTasks"] for each in services}
+
+    def processes(self) -> dict[int, str]:
+        """Return the names of the processes on the manager's host, by PID."""
+        names = {}
+        for pid in processes_of(self.lab.state, self.engines[0].host):
+            with suppress(OSError):
+                names[pid] = Path(f"/proc/{pid}/comm").read_text().strip()
+        return names
 
     def await_tasks(self, service: str, count: int, engines: Sequence[DockerEngine] = ()) -> None:
         wait_until(

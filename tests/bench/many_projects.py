@@ -1,0 +1,96 @@
+"""The CPU time of one host with 50 small projects, beside a Docker swarm.
+
+A project has a network and three services, one of which is also on a shared network. Each round
+deploys all projects, runs containers beside them, rests, and removes them. The time is that of the
+daemons and the engine, without the containers' shims. ``SWARM_BENCH_PROJECTS`` sets another number.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from bench.footprint import cpu_seconds_of
+from bench.rounds import MIN_ROUNDS, alternate, compare
+from bench.swarms import NETWORK, PEER, Client, Swarm, two_swarms
+from bench.table import Row, progress
+from swarmctl.lab.engine import IMAGE
+from swarmctl.lab.processes import wait_until
+
+PROJECTS: Final = int(os.environ.get("SWARM_BENCH_PROJECTS", "50"))
+RUNS: Final = 5
+SETTLE: Final = 30.0
+"""Seconds before the idle minute, in which each new network gets its first periodic check."""
+
+DEPLOY: Final = f"deploying {PROJECTS} projects"
+RUN: Final = f"{RUNS} times 'docker run' beside them"
+IDLE: Final = "an idle minute"
+TARGETS: Final = {DEPLOY: 1 / 1.25, RUN: 1 / 1.2, IDLE: 1 / 1.2}
+
+
+def run() -> Sequence[Row]:
+    with two_swarms("projects", workers=0) as swarms:
+        rounds = alternate({swarm: partial(_round, swarm) for swarm in swarms}, MIN_ROUNDS)
+    rows = []
+    for step, target in TARGETS.items():
+        ours, theirs = ([costs[step] for costs in rounds[swarm]] for swarm in swarms)
+        rows.append(compare(step, ours, theirs, unit="s", peer=PEER, target=target))
+    return rows
+
+
+def _round(swarm: Swarm) -> dict[str, float]:
+    costs = {DEPLOY: _cost(swarm, _deploy), RUN: _cost(swarm, _run_containers)}
+    time.sleep(SETTLE)
+    costs[IDLE] = _cost(swarm, lambda _: time.sleep(60))
+    shown = ", ".join(f"{step} {seconds:.2f} s" for step, seconds in costs.items())
+    progress(f"{swarm.engines[0].host}: {shown}")
+    _remove(swarm)
+    return costs
+
+
+def _cost(swarm: Swarm, step: Callable[[Swarm], None]) -> float:
+    def read() -> dict[int, float]:
+        seconds = {}
+        for pid, name in swarm.processes().items():
+            if name not in {"containerd-shim", "sh"}:  # The lab's shell inherits the shims' time.
+                with contextlib.suppress(OSError):
+                    seconds[pid] = cpu_seconds_of(pid)
+        return seconds
+
+    before = read()
+    step(swarm)
+    return sum(seconds - before.get(pid, 0) for pid, seconds in read().items())
+
+
+def _deploy(swarm: Swarm) -> None:
+    for number in range(PROJECTS):
+        swarm.manager.docker("network", "create", "-d", "overlay", f"project{number}")
+        for name in ("web", "db", "worker"):
+            shared = [f"--network={NETWORK}"] if name == "web" else []
+            swarm.manager.docker(
+                "service", "create", "--detach", "--no-resolve-image", f"--name={name}{number}",
+                f"--network=project{number}", *shared, "--endpoint-mode=dnsrr",
+                "--stop-signal=KILL", IMAGE, "httpd", "-f", "-h", "/www",
+            )  # fmt: skip
+    wait_until(
+        lambda: all(swarm.running_tasks().values()), seconds=600, what="tasks are missing", pause=1
+    )
+
+
+def _run_containers(swarm: Swarm) -> None:
+    for _ in range(RUNS):
+        swarm.manager.docker("run", "--rm", f"--network={NETWORK}", IMAGE, "wget", "http://web0/")
+
+
+def _remove(swarm: Swarm) -> None:
+    def is_empty() -> bool:
+        containers = Client(swarm.engines[0].socket).api("GET /containers/json?all=1")
+        return not containers and not swarm.manager.api("GET /tasks")
+
+    swarm.manager.docker("service", "rm", *swarm.running_tasks())
+    wait_until(is_empty, seconds=600, what="tasks are left", pause=1)
+    swarm.manager.docker("network", "rm", *(f"project{number}" for number in range(PROJECTS)))
