@@ -204,6 +204,10 @@ class Host:
         self.networks.set_stage(container_id, Stage.SERVING)
 
     async def enforce(self, message: policy_pb2.WatchPoliciesResponse) -> None:
+        announced = dict(self.entries)
+        for network_id in self.networks.local.by_id:
+            self.networks.local._publish(network_id)
+        assert self.entries == announced, "the single changes differ from a full computation"
         await self.networks.local.policy.received(message)
         for place in (*message.network_ids, HOST):
             await self.networks.local.policy.apply(place)
