@@ -217,10 +217,14 @@ class FastPath:
                 self._attached = link.index
                 underlay.attach(netlink, link.index, self._programs)
 
-    def disconnected(self) -> list[str]:
-        """Return the routers whose uplink is missing on the host, or is needed and down."""
+    def disconnected(self, uplinks: Collection[str] | None) -> list[str]:
+        """Return the routers whose uplink is missing on the host, or is needed and down.
+
+        Only the ``uplinks`` with these names are examined, or all if that is None.
+        """
+        names = [name for name in self._routers if uplinks is None or uplink_name(name) in uplinks]
         with RouteSocket() as netlink:
-            links = {name: netlink.link(uplink_name(name)) for name in self._routers}
+            links = {name: netlink.link(uplink_name(name)) for name in names}
         return [
             name
             for name, link in links.items()

@@ -481,8 +481,9 @@ class Kernel:
             damaged.update(self.routers())
         if host.filters or Topic.CONFIGURATION in host.subjects:
             self.check_fast_path()
+            named = None if Topic.ANYTHING in host.subjects else host.links
             with self._inside(HOST_SCOPE):
-                damaged.update(self._fast.disconnected())
+                damaged.update(self._fast.disconnected(named))
         for router in damaged:
             self._equip(router)
 

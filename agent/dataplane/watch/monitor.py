@@ -16,6 +16,7 @@ import contextlib
 import enum
 import errno
 import os
+import re
 import select
 import socket
 import struct
@@ -83,6 +84,7 @@ from swarm.contract import MESH_DEVICE
 from swarm.errors import NotFoundError
 from swarm.linux.netns import in_netns, own_netns
 from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.reports.overlaps import GATEWAY_BRIDGE
 from swarm.util.ip import IPAddress
 
 THREAD_NAME: Final = "swarm-dataplane"
@@ -130,6 +132,8 @@ _HOST_FILTERS: Final = {
         *accept(_XFRM_NEWPOLICY, xfrm.DELPOLICY, xfrm.FLUSHPOLICY, xfrm.UPDPOLICY),
     ),
 }
+_CONTAINER_LINK: Final = re.compile(r"veth.*|ov[0-9a-f]{12}")
+"""The names of the engines' links to containers, and of ours until Docker moves them there."""
 _MESH_LINK_SUBNETS: Final = (ip_network("169.254.6.0/24"), ip_network("fe80::/80"))
 
 
@@ -156,12 +160,14 @@ class Notifications:
 
     Attributes:
         mtus: the latest MTU of our links that changed.
+        links: the names of the links that are behind ``Topic.CONFIGURATION``.
         sysctls: whether a sysctl changed.
         filters: whether a qdisc or a tc filter was removed.
     """
 
     subjects: set[Subject] = field(default_factory=set)
     mtus: dict[str, int] = field(default_factory=dict)
+    links: set[str] = field(default_factory=set)
     sysctls: bool = False
     filters: bool = False
 
@@ -387,7 +393,7 @@ def _decode_nftables(
 def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -> None:
     if body[0] == rtnetlink.AF_BRIDGE:
         return
-    if on_host and rtnetlink.link_name(body).startswith("veth"):
+    if on_host and _CONTAINER_LINK.fullmatch(rtnetlink.link_name(body)):
         return  # Ignore the many notifications about engines' containers.
     link = rtnetlink.parse_link(body)
     changed = to_int(body[12:16])  # ifi_change; all bits are set for a new or deleted link
@@ -401,7 +407,8 @@ def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -
             notes.subjects.add(link.name)
         elif link.group == names.DEVICE_GROUP:
             notes.mtus[link.name] = link.mtu
-    elif link.up or went_down:
+    elif went_down or (link.up and link.name != GATEWAY_BRIDGE):  # Its ports come and go.
+        notes.links.add(link.name)
         notes.subjects.add(Topic.CONFIGURATION)
 
 
