@@ -168,7 +168,9 @@ def _check_host(options: _Options, proc: Path) -> None:
             _check_address(host.removeprefix("tcp://"), proc)
     if address := options.value("metrics-addr"):
         _check_address(address, proc)
-        options.put("metrics-addr", ":0" if ":" in address else address)
+        host, _, port = address.rpartition(":")
+        if host:  # The second engine's namespace lacks this address.
+            options.put("metrics-addr", f"0.0.0.0:{port}")
     if path := options.value("containerd").removeprefix("unix://"):
         if not (below(proc / "root", path).is_socket() or Path(path).is_socket()):
             raise WouldNotStartError(f"containerd does not listen on {path}")
