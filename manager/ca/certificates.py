@@ -92,7 +92,7 @@ def _why_invalid(root: RootCA, token: str) -> str:
         return str(error)
     if not matches_root(parsed, root.ca_cert):
         return "this one belongs to another cluster"
-    return "this one has been replaced by a newer token"
+    return "this one is mistyped, or has been replaced by a newer token"
 
 
 def signing_ca(cluster: Cluster) -> SigningCA:
