@@ -135,18 +135,11 @@ FACTS = {
     Key("listed", MANAGER, "<prefix:blue>"): [BRIDGE],
     Key("inspected", MANAGER, "<prefix:blue>"): OVERLAY,
     Key("IPPrefixLen", "app", "<prefix:blue>"): 24,
-    Key("host", "app"): WORKER,
-    Key("host", "restarted"): WORKER,
-    Key("host", "far"): MANAGER,
     Key("state", "app"): "running",
     Key("state", "new"): "created",
     Key("hostname", "new"): "<short:new>",
 }
 """Docker's other facts in the examples."""
-STEPS = [
-    Step(Action.REBOOT, WORKER, running=("app", "far", "restarted")),
-    Step(Action.RESTART, WORKER, container="restarted"),
-]
 IMPLIED = {
     Key("name", "app", "db"): ["a/blue", "b/blue"],
     Key("reverse", "app", "Big/blue"): ["Big.blue."],
@@ -154,7 +147,6 @@ IMPLIED = {
     Key("reach", "app", "a/private"): None,
 }
 EXAMPLES = [
-    ("hosts app", ["app/blue"], ["::ffff:app/blue"], [None, [f"::ffff:{UNKNOWN}"]]),
     ("balancer worker blue", True, None, []),
     ("IPAMConfig app blue", AUTOMATIC, None, ["10.100.1.200"]),
     ("reverse app Big/blue", ["Big.blue."], ["big.blue."], [None, ["big."], ["a.blue."]]),
@@ -173,7 +165,7 @@ EXAMPLES = [
 
 def accepting_rules(fact, docker, ours):
     key = Key(*fact.split())
-    case = Difference(key, FACTS | {key: ours}, FACTS | {key: docker}, IMPLIED, STEPS)
+    case = Difference(key, FACTS | {key: ours}, FACTS | {key: docker}, IMPLIED)
     return {rule.name for rule in RULES if key.aspect in rule.aspects and rule.applies(case)}
 
 
@@ -187,8 +179,6 @@ def test_a_rule_accepts_its_difference_and_nothing_worse(fact, docker, ours, wor
     ("fact", "docker", "ours"),
     [
         ("balancer worker blue", None, True),
-        ("hosts far", ["far/blue"], ["::ffff:far/blue"]),
-        ("hosts restarted", ["restarted/blue"], ["::ffff:restarted/blue"]),
         ("IPAMConfig app blue", "10.100.1.200", None),
         ("name app db", ["a/private"], ["a/blue", "b/blue"]),
         ("reach app a/private", None, "a"),

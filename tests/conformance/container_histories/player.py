@@ -181,7 +181,7 @@ class Player:
         """Describe the facts that may be wrong only because the swarm is slow."""
         if self._reference:
             reference = self._reference[len(self.run)].snapshot
-            differences = compare(seen, reference, self._steps[: len(self.run) + 1])
+            differences = compare(seen, reference)
             return {case.key: str(case) for case, rule in differences if rule is None}
         facts = facts_of(seen)
         implied = implied_by(seen)

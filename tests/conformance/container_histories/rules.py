@@ -28,8 +28,6 @@ class Difference:
     docker_facts: Facts
     implied: Facts
     """What the probes should find according to Docker's own description of the containers."""
-    steps: Sequence[Step]
-    """The history so far."""
 
     def __str__(self) -> str:
         return f"{' '.join(self.key).strip()}: {self.ours} | {self.docker}"
@@ -134,24 +132,7 @@ def _inspects_named_bridge(case: Difference) -> bool:
     return case.ours == sorted(members)
 
 
-def _has_mapped_address(case: Difference) -> bool:
-    name, is_started_at_boot = case.key.subject, False
-    host = case.docker_facts[Key("host", name)]
-    for step in case.steps:
-        if step.action in {Action.REBOOT, Action.RESTART_ENGINE} and step.host == host:
-            is_started_at_boot = step.action is Action.REBOOT and name in step.running
-        elif step.action in {Action.START, Action.RESTART} and step.container == name:
-            is_started_at_boot = False
-    addresses = sorted(address.removeprefix("::ffff:") for address in case.ours or ())
-    return is_started_at_boot and addresses == case.docker
-
-
 RULES = (
-    Rule(
-        "Docker 28 with a custom `data-root` restarts a container at boot",
-        {"hosts"},
-        _has_mapped_address,
-    ),
     Rule(
         "An overlay's ID begins with a bridge's name",
         {"inspected", "members"},

@@ -15,14 +15,12 @@ MAX_PRINTED = 8
 """Number of objections that are printed for one step."""
 
 
-def compare(
-    ours: dict, docker: dict, steps: Sequence[Step]
-) -> Iterator[tuple[Difference, Rule | None]]:
-    """Yield each difference between the snapshots after ``steps``, with its rule if any."""
+def compare(ours: dict, docker: dict) -> Iterator[tuple[Difference, Rule | None]]:
+    """Yield each difference between two snapshots, with its rule if any."""
     our_facts, docker_facts, implied = facts_of(ours), facts_of(docker), implied_by(docker)
     for key in our_facts | docker_facts:
         if our_facts.get(key) != docker_facts.get(key):
-            case = Difference(key, our_facts, docker_facts, implied, steps)
+            case = Difference(key, our_facts, docker_facts, implied)
             rules = (rule for rule in RULES if key.aspect in rule.aspects and rule.applies(case))
             yield case, next(rules, None)
 
@@ -43,8 +41,7 @@ def judge(history: History, run: Sequence[Result], reference: Sequence[Result]) 
             objections.append(
                 f"status: {ours.status} {ours.message} | {docker.status} {docker.message}"
             )
-        steps = history.steps[: index + 1]
-        for case, rule in compare(ours.snapshot, docker.snapshot, steps) if docker.snapshot else ():
+        for case, rule in compare(ours.snapshot, docker.snapshot) if docker.snapshot else ():
             text = str(case)
             if rule:
                 verdict.rules.add(rule.name)
