@@ -133,3 +133,16 @@ def overrides(query: Query, reply: bytes) -> bool:
     answers = messages.record_spans_untrusted(reply)[: int.from_bytes(reply[6:8], "big")]
     has_records = any(record.kind == kind for record in answers) or bool(flags & dns.flags.TC)
     return has_records or kind == dns.rdatatype.AAAA
+
+
+def has_overlay_address(reply: bytes, names: NameTable, networks: Sequence[str]) -> bool:
+    """Return whether a reply leads to a container or service on one of the overlay networks.
+
+    The engine gives such a reply if a link's target is down, but knows only its own containers.
+    """
+    for record in messages.record_spans_untrusted(reply):
+        data = reply[record.ttl_offset + 6 : record.end]  # after the TTL and the length
+        is_address = record.kind in _VERSIONS and len(data) in {4, 16}
+        if is_address and names.reverse(networks, ip_address(data)):
+            return True
+    return False

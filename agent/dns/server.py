@@ -14,7 +14,7 @@ from typing import Final
 import dns.rcode
 
 from agent.dns import messages, relay
-from agent.dns.answers import LocalAnswer, Precedence, answer, overrides
+from agent.dns.answers import LocalAnswer, Precedence, answer, has_overlay_address, overrides
 from agent.dns.bypass import Bypass
 from agent.dns.forwarder import Forwarder
 from agent.dns.messages import MAX_MESSAGE, Answer, Query
@@ -350,9 +350,16 @@ class Server:
         except UnavailableError:
             code = dns.rcode.NXDOMAIN if is_label(query.name) else dns.rcode.SERVFAIL
             message = messages.reply_code(query, code, limit)
-        if local is not None and not overrides(query, message):
+        if local is not None and not self._is_better(query, message, local):
             message = local.reply
         reply(relay.truncate(message, query, limit))
+
+    def _is_better(self, query: Query, message: bytes, local: LocalAnswer) -> bool:
+        """Return whether a forwarded query's reply takes the place of the local answer."""
+        is_from_engine = local.precedence is Precedence.AFTER_ENGINE
+        if is_from_engine and has_overlay_address(message, self._names, self._networks):
+            return False
+        return overrides(query, message)
 
     async def _resolve(
         self, query: Query, known: Prepared | None, limit: int, *, tcp: bool

@@ -7,7 +7,7 @@ import dns.message
 import dns.rrset
 import pytest
 
-from agent.dns.answers import Precedence, answer, overrides
+from agent.dns.answers import Precedence, answer, has_overlay_address, overrides
 from agent.dns.messages import parse_query_untrusted
 from agent.dns.names import ENGINE_NETWORKS, NameRecord, NameTable
 
@@ -39,6 +39,13 @@ def test_only_records_of_the_requested_type_override_ours(kind, data):
     assert not overrides(query, reply.to_wire())
     reply.answer.append(dns.rrset.from_text("example.", 0, "IN", kind, data))
     assert overrides(query, reply.to_wire())
+
+
+@pytest.mark.parametrize(("address", "wanted"), [(str(ADDRESS), True), ("172.18.0.2", False)])
+def test_the_engines_partial_view_of_an_overlay_is_told_from_a_link(names, address, wanted):
+    reply = dns.message.make_response(dns.message.make_query("db.", "A"))
+    reply.answer.append(dns.rrset.from_text("db.", 0, "IN", "A", address))
+    assert has_overlay_address(reply.to_wire(), names, ["n1"]) is wanted
 
 
 def test_names_keep_resolving_while_the_table_is_rebuilt(names):
