@@ -138,9 +138,8 @@ async def inspect(call: Call) -> Response:
     result = network_json(network, endpoints, verbose=call.flag("verbose"))
     info = await call.daemon.info()
     if endpoints.local:
-        gossip = await call.daemon.local.GossipStatus(local_pb2.GossipStatusRequest())
-        own = {"Name": gossip.self_name, "IP": info.advertise_addr}
-        result["Peers"] = [own, *result.get("Peers", ())]
+        own = await _own_peer(call, info.advertise_addr)
+        result["Peers"] = [*own, *result.get("Peers", ())]
     if call.flag("verbose"):
         ids = [network.id]
         services = await call.daemon.services.list(network_ids=ids) if known.from_managers else ()
@@ -149,6 +148,17 @@ async def inspect(call: Call) -> Response:
     if known.from_managers and call.version >= _STATUS_SINCE:
         result |= await _status(call, network.id)
     return answer(result)
+
+
+async def _own_peer(call: Call, address: str) -> list[Json]:
+    """Return this node's entry in ``Peers``, or none while a restarted daemon has no gossip yet."""
+    try:
+        gossip = await call.daemon.local.GossipStatus(local_pb2.GossipStatusRequest())
+    except RefusedError as error:
+        if error.reason == "FAILED_PRECONDITION":
+            return []
+        raise
+    return [{"Name": gossip.self_name, "IP": address}]
 
 
 async def _status(call: Call, network_id: str) -> Json:
