@@ -15,7 +15,7 @@ import pytest
 from support.waiting import until
 
 from agent.dns import forwarder, prepared, quota, redirect, server
-from agent.dns.names import NameRecord, NameTable
+from agent.dns.names import ENGINE_NETWORKS, NameRecord, NameTable
 from agent.linux.descriptors import allow_many
 
 ADDRESS = "example.org. 60 IN A 192.0.2.1"
@@ -140,6 +140,22 @@ async def test_the_engines_own_containers_are_not_cached(ttl, asked):
         await ask(container)
         container.close()
         assert node.asked == asked
+
+
+@pytest.mark.parametrize(
+    ("from_engine", "wanted"),
+    [("172.18.0.2", {"172.18.0.2"}), ("10.0.1.2", {"10.0.1.2", "10.0.1.3"})],
+)
+async def test_a_link_without_a_target_gives_way_to_the_whole_overlay(from_engine, wanted):
+    async with node_with(f"example.org. 600 IN A {from_engine}", address=redirect.ADDRESS) as node:
+        for address in ("10.0.1.2", "10.0.1.3"):
+            record = NameRecord(name="example.org", addresses=(ip_address(address),))
+            node.names.put("n1", address, record)
+        container = node.container()
+        container.configure(("n1",), node.upstreams, {(ENGINE_NETWORKS, "example.org"): ""})
+        reply = await ask(container)
+        container.close()
+        assert set(map(str, reply.answer[0])) == wanted
 
 
 async def test_cached_addresses_take_turns():
