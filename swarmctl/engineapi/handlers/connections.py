@@ -121,7 +121,9 @@ async def _check_running(
         return  # The daemon is away. The engine waits for it, and it undoes a refusal.
     if not network.stored.spec.attachable:
         raise _refused(not_attachable(network.name))
-    if refusal := await find_refusal(call, network.id, map(str, fixed_addresses(endpoint))):
+    refusal = await find_refusal(call, network.id, map(str, fixed_addresses(endpoint)))
+    # The engine refuses an address outside the subnets itself, and changes nothing.
+    if refusal is not None and refusal.reason != "INVALID_ARGUMENT":
         raise _refused(refusal, f"Could not attach to network {network.name}: ")
 
 
