@@ -140,14 +140,8 @@ def test_a_host_without_tasks_is_migrated_again_after_a_purge(host, package):
     host.run("ls /var/lib/docker/swarm.before-overswarm.*/certificates/swarm-node.key")
 
 
-@pytest.mark.parametrize(
-    "edits",
-    [
-        pytest.param(BROKEN_EDITS[:1], id="one"),
-        pytest.param(BROKEN_EDITS, id="all", marks=pytest.mark.release),
-    ],
-)
-def test_edits_are_tried_and_a_failed_start_has_a_remedy(host, package, edits):
+@pytest.mark.release
+def test_edits_are_tried_and_a_failed_start_has_a_remedy(host, package):
     def write(path: str, text: str) -> None:
         host.run(f"install -Dm644 /dev/stdin {path}; systemctl daemon-reload", text.encode())
 
@@ -159,7 +153,7 @@ def test_edits_are_tried_and_a_failed_start_has_a_remedy(host, package, edits):
     before = host.run(task)
     assert "warning" not in host.run("swarm migrate check")
 
-    for path, text, error in edits:
+    for path, text, error in BROKEN_EDITS:
         write(path, text)
         refusal = host.attempt("swarm migrate")
         assert refusal.returncode == 2, refusal.stdout
