@@ -90,7 +90,6 @@ def test_containers_of_two_engines_and_ours_share_a_network(hosts: Engines, blue
         hosts.cluster.remove("m1", "ours")
 
 
-@pytest.mark.long
 @contextlib.contextmanager
 def bridge_filled(hosts: Engines, host: str, ports: int) -> Iterator[None]:
     """Add idle links to Docker's gateway bridge, until it has that many ports."""
@@ -170,6 +169,7 @@ def test_containers_go_past_a_full_gateway_bridge(hosts: Engines, blue: str) -> 
         assert way_out("beyond") == way_out(task) == "gw0"
 
 
+@pytest.mark.long
 def test_options_of_docker_run_and_network_connect(hosts: Engines, blue: str) -> None:
     hosts.cluster.network("six", "--ipv6", "--subnet", "10.9.0.0/24", "--subnet", "fd00:9::/64")
     hosts.cluster.network("inside", "--internal")
