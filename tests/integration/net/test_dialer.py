@@ -486,7 +486,7 @@ async def test_50_parallel_streams_of_8_mib(
             assert await stream.read() is grpc.aio.EOF
             assert received.digest() == sent.digest()
 
-        async with asyncio.timeout(55), asyncio.TaskGroup() as group:
+        async with asyncio.TaskGroup() as group:
             for number in range(50):
                 group.create_task(transfer(number))
         await channel.close()

@@ -155,6 +155,10 @@ def test_learning_is_limited_for_each_container_and_each_node(segment):
 
     burst = bridge_rules.NEW_MACS_BURST
     with taps(segment.a, segment.b, segment.c) as (a, b, c):
+        # Begin with a resolved tunnel, and with an allowance that no frame of the set-up has used.
+        a.send(c.mac)
+        assert counts([c], 1) == (1,)
+        segment.one.in_router(segment.net, "nft flush set bridge overswarm arrivals")
         for number in range(4 * burst):
             a.send(c.mac, source=mac(number))
         passed = len(c.take(burst))

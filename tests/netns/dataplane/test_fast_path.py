@@ -482,19 +482,27 @@ def test_a_node_says_why_it_uses_the_ordinary_path(world: Overlay, network: Any)
 
 @long
 def test_a_floating_address_leaves_its_holder_at_once(world: Overlay, network: Any) -> None:
-    """Whichever node hears of the move first, the former holder neither receives nor sends."""
+    """Whichever node hears of the move first, the former holder receives nothing more.
+
+    Only its own node checks its source address, and so stops it from sending. With TCP, Nagle's
+    algorithm would hold the reply back, whatever the nodes do.
+    """
     site = GatewayNodes(world, network)
     client, holder = site.clients[1], site.gateways[0]
     routers = [node.router(site.net) for node in site.nodes]
     holder.sh("ip addr add 10.0.1.100/24 dev eth0")
     moved = {ipaddress.ip_network("10.0.1.100"): ipaddress.ip_address("10.0.1.5")}
+    holders_node, _ = site.nodes
     for node in site.nodes:
         site.route(4, "10.0.1.100")
-        with Conversation(client.netns, holder.netns, "10.0.1.100") as talk:
+        with Conversation(
+            client.netns, holder.netns, "10.0.1.100", udp=True, bound="10.0.1.100"
+        ) as talk:
             assert talk.bypasses(routers)
             node.plane.set_routes(site.net.id, moved)
             assert not talk.arrives(seconds=0.05)
-            assert not talk.arrives(reply=True, seconds=0.05)
+            if node is holders_node:
+                assert not talk.arrives(reply=True, seconds=0.05)
 
 
 @long
