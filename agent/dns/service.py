@@ -80,6 +80,7 @@ class DnsService:
         self._inherited = {} if keeper is None else keeper.inherited[DNS]
         self._restored = False
         self._changed = Wakeup()
+        self._unparked: set[str] = set()  # the keys whose change the keeper does not have yet
         self.dataplane: Dataplane | None = None
         """The data plane that repairs the redirect tables of servers started or updated later."""
         self.find_bypass: FindBypass | None = None
@@ -116,11 +117,18 @@ class DnsService:
     def restored(self) -> None:
         """Take over from the previous daemon's keeper, once all containers are served again."""
         self._restored = True
-        self._park()
+        if self._keeper is not None:
+            self._keeper.hold(DNS, (served.held for served in self._served.values()))
+
+    def _park_soon(self, *keys: str) -> None:
+        self._unparked.update(keys)
+        self._changed.set()
 
     def _park(self) -> None:
+        keys, self._unparked = self._unparked, set()
         if self._keeper is not None and self._restored:
-            self._keeper.hold(DNS, (served.held for served in self._served.values()))
+            current = {key: self._served[key].held for key in keys if key in self._served}
+            self._keeper.change(DNS, dict.fromkeys(keys) | current)
 
     async def serve(
         self,
@@ -224,6 +232,7 @@ class DnsService:
                 self._served[new] = served
                 served.held = served.held._replace(key=new)
                 served.server.find_bypass = partial(self._bypass_of, new)
+                self._park_soon(old, new)
 
     def forget_bypass(self, key: str | None = None) -> None:
         """Discard what :attr:`find_bypass` returned for one container, or for all of them."""
@@ -247,7 +256,7 @@ class DnsService:
 
     def _keep(self, served: _Served) -> None:
         """Schedule sending the sockets to the keeper, and register the table for repair."""
-        self._changed.set()
+        self._park_soon(served.held.key)
         if self.dataplane is not None and served.dataplane is not self.dataplane:
             served.dataplane = self.dataplane
             self.dataplane.keep_table(ContainerNetns(served.held.path), served.table)
@@ -258,7 +267,7 @@ class DnsService:
         if served is None:
             return None
         served.server.close()
-        self._changed.set()
+        self._park_soon(key)
         if served.dataplane is not None:
             with suppress(PreconditionError):  # it has stopped
                 await served.dataplane.tables(TableWriter.forget, ContainerNetns(served.held.path))

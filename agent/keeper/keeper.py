@@ -5,14 +5,15 @@ from __future__ import annotations
 import contextlib
 import socket
 import subprocess
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
 import structlog
 
 from agent.keeper import legacy, protocol
-from agent.keeper.protocol import API, DNS, PORT, QUEUE, READY, Held
+from agent.keeper.parking import EntryId, ParkedSockets
+from agent.keeper.protocol import API, DNS, READY, Held
 from agent.keeper.shell import start_keeper
 from agent.lifecycle import processes
 from agent.lifecycle.processes import readable
@@ -27,28 +28,6 @@ PID_FILE: Final = "keeper.pid"
 log = structlog.get_logger(component="keeper")
 
 
-class _Queue:
-    """A socket pair in which sockets wait until the keeper process reads them."""
-
-    def __init__(self) -> None:
-        flags = socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK
-        self._writer, self.reader = socket.socketpair(type=flags)
-        self._messages = 0
-
-    def replace(self, entries: Collection[Held]) -> None:
-        outdated = self._messages
-        self._messages = protocol.send(self._writer, entries)
-        for _ in range(outdated):
-            self.reader.recv(1)  # A plain recv() makes the kernel close the descriptors.
-
-    def extend(self, entries: Collection[Held]) -> None:
-        self._messages += protocol.send(self._writer, entries)
-
-    def close(self) -> None:
-        self._writer.close()
-        self.reader.close()
-
-
 class SocketKeeper:
     """Inherits the previous daemon's sockets, and keeps sockets open for the next daemon.
 
@@ -61,10 +40,10 @@ class SocketKeeper:
     def __init__(self, run_dir: Path) -> None:
         self._path = run_dir / protocol.CONTROL_SOCKET
         self.inherited: dict[str, dict[str, Held]] = {kind: {} for kind in protocol.KINDS}
-        self._held: dict[str, list[Held]] = {kind: [] for kind in protocol.KINDS}
+        self._held: dict[str, dict[str, Held]] = {kind: {} for kind in protocol.KINDS}
         self._previous: dict[socket.socket, set[str]] = {}  # the kinds that a keeper still serves
         self._process: subprocess.Popen[bytes] | None = None
-        self._queues: tuple[_Queue, ...] = ()
+        self._parked: ParkedSockets | None = None
         self._has_left = False
 
     def take_over(self) -> None:
@@ -92,7 +71,7 @@ class SocketKeeper:
                     held.close()
                     continue
                 self.inherited[held.kind][held.key] = held
-                self._held[held.kind].append(held)
+                self._held[held.kind][held.key] = held
                 self._previous[previous].add(held.kind)
 
     def take(self, kind: str) -> list[Held]:
@@ -101,7 +80,7 @@ class SocketKeeper:
         The caller becomes their owner, but the keeper continues to hold them.
         """
         self.inherited[kind].clear()
-        return [held for held in self._held[kind] if held.is_open]
+        return list(self._open_entries([kind]))
 
     def release(self, kind: str) -> None:
         """Close the sockets of one kind."""
@@ -119,8 +98,10 @@ class SocketKeeper:
         while self.inherited.get(kind):
             _, unclaimed = self.inherited[kind].popitem()
             unclaimed.close()
-        self._held[kind] = list(entries)
-        self._park(kind)
+        before = self._held.get(kind, {})
+        after = {held.key: held for held in entries if held.is_open}
+        changes = {key: held for key, held in after.items() if held != before.get(key)}
+        self.change(kind, dict.fromkeys(before.keys() - after.keys()) | changes)
         for previous, kinds in tuple(self._previous.items()):
             kinds.discard(kind)
             if not kinds:
@@ -128,24 +109,36 @@ class SocketKeeper:
                 with contextlib.suppress(OSError), previous:
                     previous.send(b"1")
 
+    def change(self, kind: str, changes: Mapping[str, Held | None]) -> None:
+        """Change single entries after a call of :meth:`hold`, by key. None removes an entry."""
+        if self._has_left:
+            return
+        entries = self._held.setdefault(kind, {})
+        for key, held in changes.items():
+            if held is None:
+                entries.pop(key, None)
+            else:
+                entries[key] = held
+        self._park({(kind, key): held for key, held in changes.items()})
+
     async def run(self) -> None:
         """Restart the keeper process whenever it dies, until cancelled."""
         while True:
             await next_poll(POLL_SECONDS)
             if self._process is not None and self._process.poll() is not None:
                 log.warning("keeper.ended", code=self._process.returncode)
-                self._park()
+                self._park({})
 
     async def leave_when_ready(self) -> None:
         """Like :meth:`leave`, but wait until the keeper process answers DNS queries, or has ended.
 
         It needs about a second to load, during which the caller should keep answering.
         """
-        if self._queues and any(self._open_entries([DNS])):
+        if self._parked is not None and any(self._open_entries([DNS])):
             ours, theirs = socket.socketpair()
             with ours:
                 with theirs, contextlib.suppress(OSError):
-                    self._queues[0].extend([Held(READY, READY, "", (), (theirs,))])
+                    self._parked.append(Held(READY, READY, "", (), (theirs,)))
                 self._activate()
                 if not await readable(ours.fileno(), within=START_SECONDS):
                     log.warning("keeper.slow", seconds=START_SECONDS)
@@ -160,13 +153,10 @@ class SocketKeeper:
     def _activate(self) -> None:
         """Make the keeper process read its queues, which can no longer be changed afterwards."""
         self._has_left = True
-        if self._queues:
-            # Compatibility with 0.4: after a downgrade, the keeper reads only the main queue.
-            main, ports = self._queues
-            with contextlib.suppress(OSError):  # If this fails, the ports are not held.
-                ports.replace(())
-                main.extend(list(self._open_entries([PORT])))
-        for held in self._held.pop(API, ()):
+        if self._parked is not None:
+            with contextlib.suppress(OSError):  # If this fails, some sockets are not held.
+                self._parked.flatten()
+        for held in self._held.pop(API, {}).values():
             legacy.leave_if_downgraded(held)
         self._disconnect()
 
@@ -181,41 +171,37 @@ class SocketKeeper:
             path.unlink(missing_ok=True)
 
     def _disconnect(self) -> None:
-        for queue in self._queues:
-            queue.close()
-        self._queues = ()
+        if self._parked is not None:
+            self._parked.close()
+            self._parked = None
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
 
     def _open_entries(self, kinds: Iterable[str]) -> Iterator[Held]:
         # The owner of another kind may have closed sockets since its last call.
         for kind in kinds:
-            yield from (held for held in self._held.get(kind, ()) if held.is_open)
+            yield from (held for held in self._held.get(kind, {}).values() if held.is_open)
 
-    def _park(self, changed_kind: str | None = None) -> None:
-        """Replace the sockets in the keeper's queues, starting or stopping the keeper as needed."""
+    def _park(self, changes: Mapping[EntryId, Held | None]) -> None:
+        """Change the sockets in the keeper's queues, starting or stopping the keeper as needed."""
         if not any(self._open_entries(self._held)):
             self.stop()
             return
         try:
-            needs_keeper = self._process is None or self._process.poll() is not None
-            if needs_keeper:
-                self._start()
-            # There can be thousands of ports, so they are not sent again for every new container.
-            main, ports = self._queues
-            if needs_keeper or changed_kind == PORT:
-                ports.replace(list(self._open_entries([PORT])))
-            others = self._open_entries(kind for kind in self._held if kind != PORT)
-            main.replace([*others, Held(QUEUE, PORT, "", (), (ports.reader,))])
+            if self._parked is None or self._process is None or self._process.poll() is not None:
+                entries = self._open_entries(self._held)
+                self._start().change({(held.kind, held.key): held for held in entries})
+            else:
+                self._parked.change(changes)
         except OSError as error:
             log.warning("keeper.unavailable", reason=str(error))
             self.stop()
 
-    def _start(self) -> None:
+    def _start(self) -> ParkedSockets:
         self._disconnect()
-        main = _Queue()
-        self._queues = (main, _Queue())
+        self._parked = ParkedSockets()
         with protocol.listen(self._path, socket.SOCK_SEQPACKET) as control:
-            descriptors = (main.reader.fileno(), control.fileno())
+            descriptors = (self._parked.fileno(), control.fileno())
             self._process = start_keeper(self._path.parent, descriptors)
         processes.write_pid_file(self._path.with_name(PID_FILE), self._process.pid)
+        return self._parked

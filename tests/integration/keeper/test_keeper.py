@@ -15,6 +15,7 @@ from support.waiting import eventually
 from agent.keeper import protocol, standby
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
+from agent.keeper.parking import QUEUE_SIZE
 from agent.keeper.protocol import API, DNS, PORT, Held
 
 pytestmark = [pytest.mark.long, pytest.mark.netns]
@@ -91,21 +92,30 @@ def test_the_next_daemon_gets_the_last_sockets_even_after_failed_starts(
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-def test_ports_are_kept_without_being_sent_again_for_each_container(tmp_path, netns, crashes):
+def test_a_change_sends_only_a_few_of_many_sockets_again(tmp_path, netns, crashes):
     keeper = SocketKeeper(tmp_path)
-    ports = [Held(PORT, str(number), str(netns), [], [udp_socket()]) for number in range(200)]
-    servers = [server("box", netns)]
+    ports = [Held(PORT, str(number), str(netns), [], [udp_socket()]) for number in range(100)]
+    servers = {str(number): server(str(number), netns) for number in range(200)}
     keeper.hold(PORT, ports)
-    with mock.patch.object(socket, "send_fds", wraps=socket.send_fds) as send:
-        keeper.hold(DNS, servers)
-    assert send.call_count == 2  # the server, and the queue of ports
+    keeper.hold(DNS, servers.values())
+    gone = servers.pop("150")
+    servers["new"] = server("new", netns)
+    for changes in ({"150": None}, {"new": servers["new"]}):
+        with mock.patch.object(socket, "send_fds", wraps=socket.send_fds) as send:
+            keeper.change(DNS, changes)
+        assert 0 < sum(len(call.args[2]) for call in send.call_args_list) <= 2 * QUEUE_SIZE
+    address = gone.sockets[1].getsockname()
+    gone.close()
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(address)
     if crashes:
         keeper._disconnect()
-    wanted = described(servers + ports)
-    process = leave(keeper, servers + ports)
+    entries = [*servers.values(), *ports]
+    wanted = described(entries)
+    process = leave(keeper, entries)
 
     keeper, inherited = start(tmp_path)
-    assert described(inherited) == wanted
+    assert sorted(described(inherited)) == sorted(wanted)
     keeper.release(PORT)
     keeper.release(DNS)
     eventually(process.poll, 0)

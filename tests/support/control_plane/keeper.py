@@ -139,25 +139,33 @@ class Keeper(SocketKeeper):
         for held in previous.entries() if previous else ():
             previous.set_successor(self)
             self.inherited[held.kind][held.key] = held
-            self._held[held.kind].append(held)
             self._previous.setdefault(previous, set()).add(held.kind)
+        for kind, entries in self.inherited.items():
+            self._set_held(kind, entries.values())
+
+    def _set_held(self, kind, entries):
+        if hasattr(self, "change"):
+            self._held[kind] = {held.key: held for held in entries}
+        else:  # Compatibility with 0.9 and earlier.
+            self._held[kind] = list(entries)
 
     async def run(self):
         """The process never dies."""
 
     def _park(self, *_):
-        for kind, entries in self._held.items():
+        for kind, stored in self._held.items():
+            entries = list(stored.values() if isinstance(stored, dict) else stored)
             for held in entries:
                 held.close()
-            self._held[kind] = [held._replace(sockets=(_Socket(),)) for held in entries]
-        self._parked = list(self._open_entries(self._held))
+            self._set_held(kind, [held._replace(sockets=(_Socket(),)) for held in entries])
+        self._entries = list(self._open_entries(self._held))
 
-    _parked = ()
+    _entries = ()
 
     def _activate(self):
-        if not self._has_left and self._parked:
+        if not self._has_left and self._entries:
             agent = self._host.agent
             if agent.keeper_process is not None:
                 crash(agent.keeper_process.thread)
-            agent.keeper_process = KeeperProcess(self._host, self._parked)
+            agent.keeper_process = KeeperProcess(self._host, self._entries)
         self._has_left = True
