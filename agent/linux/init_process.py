@@ -10,6 +10,7 @@ import signal
 from pathlib import Path
 from typing import Final
 
+from agent.linux.descriptors import lifted_if_plenty
 from swarm.linux import libc
 from swarm.timing import KILL_TIMEOUT
 
@@ -75,6 +76,24 @@ class InitProcess:
         except OSError as error:
             return isinstance(error, ProcessLookupError | FileNotFoundError)
         return status["State"][0] in {"Z", "X"} and int(status["Threads"][0]) <= 1
+
+    def open_pidfd(self) -> int | None:
+        """Return a new descriptor that becomes readable when the process exits, if possible.
+
+        That needs a PID, which is of no use if the engine has a PID namespace of its own.
+        """
+        try:
+            pid = int(self.status()["Pid"][0])
+            pidfd = libc.pidfd_open(pid)
+        except OSError:
+            return None
+        try:
+            with contextlib.suppress(OSError):
+                if os.path.samestat(Path(f"/proc/{pid}").stat(), os.fstat(self._directory)):
+                    return lifted_if_plenty(pidfd)
+            return None
+        finally:
+            os.close(pidfd)
 
     def send_signal(self, number: int) -> None:
         """Send a signal if possible. Only :meth:`has_ended` shows whether it has worked."""

@@ -7,6 +7,7 @@ in the daemon that must do without the engine's events asks this watcher.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Collection, Mapping
 from enum import Enum, auto
 from pathlib import Path
@@ -23,10 +24,7 @@ HEALTH_INTERVAL: Final = 2.0
 """Seconds before each round of health inspections. The first should end before gossip starts."""
 
 LOOK_INTERVAL: Final = 15.0
-"""Seconds between two looks at all tracked processes.
-
-A pidfd would report an exit, but cannot be opened with a PID from the engine's own PID namespace.
-"""
+"""Seconds between two looks at the tracked processes that have exited, or have no pidfd."""
 
 NamespaceCheck: TypeAlias = Callable[[Collection[str]], Collection[str]]
 """A blocking function that returns those of some network namespaces that have no process."""
@@ -71,6 +69,8 @@ class ContainerWatcher:
         self._processes = processes
         self._find_empty = find_empty
         self._tracked: dict[str, InitProcess] = {}
+        self._pidfds: dict[str, int] = {}  # of the tracked processes that are not polled
+        self._polled: set[str] = set()
         self._next_look: asyncio.TimerHandle | None = None
         self._found_ended: set[str] = set()
         self._findings = Changes()
@@ -107,13 +107,31 @@ class ContainerWatcher:
             self._keep(container_id, await asyncio.to_thread(self._processes.find, container_id))
 
     def _keep(self, container_id: str, process: InitProcess | None) -> None:
-        if process is not None:
-            self.forget(container_id)
-            self._tracked[container_id] = process
-            if self._next_look is None:
-                self._schedule_look()
+        if process is None:
+            return
+        self.forget(container_id)
+        self._tracked[container_id] = process
+        pidfd = process.open_pidfd()
+        if pidfd is None:
+            self._poll(container_id)
+        else:
+            self._pidfds[container_id] = pidfd
+            asyncio.get_running_loop().add_reader(pidfd, self._poll, container_id)
+
+    def _poll(self, container_id: str) -> None:
+        self._close_pidfd(container_id)
+        self._polled.add(container_id)
+        if self._next_look is None:
+            self._schedule_look()
+
+    def _close_pidfd(self, container_id: str) -> None:
+        if (pidfd := self._pidfds.pop(container_id, None)) is not None:
+            asyncio.get_running_loop().remove_reader(pidfd)
+            os.close(pidfd)
 
     def forget(self, container_id: str) -> None:
+        self._close_pidfd(container_id)
+        self._polled.discard(container_id)
         if process := self._tracked.pop(container_id, None):
             process.close()
 
@@ -129,13 +147,13 @@ class ContainerWatcher:
         self._next_look = asyncio.get_running_loop().call_later(delay, self._look)
 
     def _look(self) -> None:
-        """Look at all tracked processes. While they all run, this wakes no task."""
+        """Look at the polled processes. While they all run, this wakes no task."""
         before = self._found_ended
-        self._found_ended = {id_ for id_, process in self._tracked.items() if process.has_ended()}
+        self._found_ended = {id_ for id_ in self._polled if self._tracked[id_].has_ended()}
         if before or self._found_ended:
             self._findings.notify()
         self._next_look = None
-        if self._tracked or self._found_ended:
+        if self._polled or self._found_ended:
             self._schedule_look()
 
     @property

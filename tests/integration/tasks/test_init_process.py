@@ -1,13 +1,16 @@
 """Stopping a process without its container engine."""
 
+import asyncio
 import signal
 import subprocess
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+from support.harness.work import counting_lines
 
 from agent.linux.init_process import InitProcess
+from agent.runtime.watcher import ContainerWatcher
 
 
 @pytest.mark.parametrize(
@@ -31,3 +34,18 @@ async def test_a_process_gets_its_stop_signal_and_is_then_killed(stop_signal, gr
 @pytest.mark.parametrize("container_id", ["", "c", "0" * 64])
 def test_no_other_container_is_found(container_id):
     assert InitProcess.find(container_id) is None
+
+
+async def test_a_running_process_is_not_polled_and_its_exit_is_noticed(monkeypatch):
+    monkeypatch.setattr("agent.runtime.watcher.LOOK_INTERVAL", 0.001)
+    child = await asyncio.create_subprocess_exec("cat", stdin=subprocess.PIPE)
+    watcher = ContainerWatcher()
+    watcher.track("", Path(f"/proc/{child.pid}"))
+    ended = asyncio.create_task(watcher.stays_ended(lambda: "", 3))
+    with counting_lines() as lines:
+        await asyncio.sleep(0.05)
+    assert not lines["InitProcess.has_ended"]
+    assert not ended.done()
+    await child.communicate(b"\n")
+    await ended
+    watcher.forget("")

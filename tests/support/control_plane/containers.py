@@ -82,6 +82,9 @@ class Process(InitProcess):
     def close(self):
         """There is no descriptor."""
 
+    def open_pidfd(self):
+        """There is none, so the process is polled."""
+
     def has_ended(self):
         return not self._container.is_alive
 
