@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
@@ -68,6 +68,36 @@ class Changes:
             yield seen
             while read() == seen:
                 await self.changed()
+
+
+class ChangedKeys:
+    """Records which items of a collection change, so that readers need not compare them all."""
+
+    def __init__(self) -> None:
+        self._unread: dict[object, dict[str, None]] = {}  # the keys in order, by reader
+
+    def add(self, key: str) -> None:
+        for keys in self._unread.values():
+            keys[key] = None
+
+    @contextlib.contextmanager
+    def reader(self, initial: Iterable[str]) -> Iterator[Callable[[], list[str]]]:
+        """Provide a function that returns the keys that were added since its last call.
+
+        Its first result begins with ``initial``.
+        """
+        keys = dict.fromkeys(initial)
+
+        def take() -> list[str]:
+            taken = list(keys)
+            keys.clear()
+            return taken
+
+        self._unread[take] = keys
+        try:
+            yield take
+        finally:
+            del self._unread[take]
 
 
 class Wakeup(asyncio.Event):

@@ -106,7 +106,8 @@ class HostEngine:
         self.state = Watched(EngineState(phase=Phase.CONNECTING))
         self.last: Adapter | None = None
         self._dockers: dict[Path, Docker] = {}
-        self._listeners: dict[asyncio.Queue[Event], str] = {}
+        # By container ID. Those under "" receive all events.
+        self._listeners: dict[str, list[asyncio.Queue[Event]]] = {}
         self._path: Path | None = None  # The last known socket path.
         self._alive_at = 0.0
         self._latency = 0.0  # The slowest recent response time, in seconds.
@@ -190,11 +191,14 @@ class HostEngine:
         The queue also receives :data:`CONNECTED`.
         """
         queue: asyncio.Queue[Event] = asyncio.Queue()
-        self._listeners[queue] = container_id
+        queues = self._listeners.setdefault(container_id, [])
+        queues.append(queue)
         try:
             yield queue
         finally:
-            del self._listeners[queue]
+            queues.remove(queue)
+            if not queues:
+                del self._listeners[container_id]
 
     async def run(self) -> None:
         """Keep ``state`` current and deliver events until cancelled."""
@@ -257,7 +261,7 @@ class HostEngine:
             await next_poll(CHECK_INTERVAL)
             if self._find() != adapter.path:
                 raise UnavailableError("its socket is gone, or another engine has appeared")
-            interval = adapter.ping_interval(has_tasks=any(self._listeners.values()))
+            interval = adapter.ping_interval(has_tasks=any(self._listeners))
             if loop.time() - asked_at >= interval:
                 with self._down_if_slow(adapter.path):
                     await adapter.ping()
@@ -287,8 +291,8 @@ class HostEngine:
         return max(ANSWER_TIMEOUT, min(SLOW_FACTOR * self._latency, MAX_ANSWER_TIMEOUT))
 
     def _deliver(self, event: Event) -> None:
-        for queue, container_id in self._listeners.items():
-            if event is CONNECTED or container_id in {"", event.id}:
+        for key in self._listeners if event is CONNECTED else dict.fromkeys(("", event.id)):
+            for queue in self._listeners.get(key, ()):
                 queue.put_nowait(event)
 
     def _went_down(self, path: Path, error: Exception) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import base64
 import json
 import time
-from collections.abc import Container
+from collections.abc import Callable
 from json.encoder import encode_basestring_ascii as quote
 from pathlib import Path
 from typing import Final
@@ -80,10 +80,10 @@ def record_stop_signal(run_dir: Path, task_id: str, now: float) -> None:
         log.warning("task.stop.unrecorded", task=task_id, reason=str(error))
 
 
-def prune_stop_signals(run_dir: Path, task_ids: Container[str]) -> None:
-    """Forget the stop signals of all tasks except the given ones."""
+def prune_stop_signals(run_dir: Path, keeps: Callable[[str], bool]) -> None:
+    """Forget the stop signals of all tasks except those for whose ID ``keeps`` returns true."""
     times = stop_signals(run_dir)
-    lines = [f"{task_id} {at}\n" for task_id, at in times.items() if task_id in task_ids]
+    lines = [f"{task_id} {at}\n" for task_id, at in times.items() if keeps(task_id)]
     if len(lines) < len(times):
         try:
             replace_file(run_dir / STOPPED_TASKS, "".join(lines).encode())

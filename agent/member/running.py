@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import ipaddress
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -364,15 +364,15 @@ class RunningMember:
         return [peer.addr for peer in self._info.others(self.session.managers)]
 
     async def _brief_keeper(self) -> None:
-        def containers() -> Mapping[str, Observed]:
-            return {} if self._tasks is None else self._tasks.observed()
+        def container(task_id: str) -> Observed | None:
+            return None if self._tasks is None else self._tasks.observed(task_id)
 
         def engine_root() -> Path:
             engine = self._plugins.engine.last
             return engine.root if engine else Path("/")
 
         node_id, host = self._info.node_id, self.gossiping.host
-        await self._briefer.follow(self.session, node_id, host, containers, engine_root)
+        await self._briefer.follow(self.session, node_id, host, container, engine_root)
 
     async def announce_restart(self) -> None:
         """Ask the managers for a lease, both directly and through the keeper process."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,17 +18,16 @@ from agent.keeper import order_files
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.keeper.order_listener import OrderListener
-from agent.keeper.orders import Briefing, StoppableTask
+from agent.keeper.orders import Briefing
 from agent.keeper.protocol import ORDERS
 from agent.keeper.shell import is_downgraded
 from agent.lifecycle.supervision import cancel
 from agent.member.state import MemberInfo
+from agent.member.stoppable_tasks import StoppableTasks
 from agent.session.service import Session
 from agent.tasks.container import Observed
 from swarm.keeper_protocol import KEY_SIZE
-from swarm.model import KeeperContact, Task, TaskState
-from swarm.settings.stop_grace import stop_grace_of
-from swarm.specs import container_of
+from swarm.model import KeeperContact
 
 
 class KeeperBriefer:
@@ -87,7 +86,7 @@ class KeeperBriefer:
         session: Session,
         node_id: str,
         host: str,
-        containers: Callable[[], Mapping[str, Observed]],
+        container: Callable[[str], Observed | None],
         engine_root: Callable[[], Path],
     ) -> None:
         """Rewrite the briefing whenever the node's tasks change, until cancelled.
@@ -96,36 +95,34 @@ class KeeperBriefer:
             session: has the tasks.
             node_id: this node's ID.
             host: the address on which gossip listens.
-            containers: returns the last observed containers, by task ID.
+            container: returns the last observed container of a task, given its ID.
             engine_root: returns the root directory of the container engine.
         """
         await session.active()
         await self.stop_listening()
         await session.changes.until(lambda: session.has_all_tasks)
-        sources: dict[str, tuple[Task, Observed | None, Path]] = {}
-        async for tasks, observed in session.changes.values(
-            lambda: (session.tasks(), containers())
-        ):
-            earlier = self._briefing.tasks if self._briefing else {}
-            earlier_sources, sources = sources, {}
-            root = engine_root()
-            stoppable = {}
-            for task in tasks:
-                if task.spec.attachment is None and task.status.state <= TaskState.RUNNING:
-                    source = sources[task.id] = task, observed.get(task.id), root
-                    known = earlier.get(task.id)
-                    if known is None or source != earlier_sources.get(task.id):
-                        known = _update(known, *source)
-                    is_unseen = known.container_id and not known.is_visible
-                    if is_unseen and self._listener.is_visible(known):
-                        known = replace(known, is_visible=True)
-                    stoppable[task.id] = known
-            lease = self._stop_lease if self._is_stopping else 0
-            self._save(
-                Briefing(node_id=node_id, key=self._key, host=host, lease=lease, tasks=stoppable)
-            )
-            if earlier.keys() - stoppable.keys():
-                order_files.prune_stop_signals(self._run_dir, {*earlier, *observed})
+        earlier = self._briefing.tasks if self._briefing else {}
+        stoppable = StoppableTasks(earlier, session.task, container, self._listener.is_visible)
+        with session.changed_tasks.reader(task.id for task in session.tasks()) as changed:
+
+            def update() -> bool:
+                return stoppable.update(changed(), engine_root())
+
+            def may_be_stopping(task_id: str) -> bool:
+                return task_id in earlier or container(task_id) is not None
+
+            update()
+            while True:
+                lease = self._stop_lease if self._is_stopping else 0
+                tasks = dict(stoppable.by_id)
+                self._save(
+                    Briefing(node_id=node_id, key=self._key, host=host, lease=lease, tasks=tasks)
+                )
+                if earlier.keys() - tasks.keys():
+                    order_files.prune_stop_signals(self._run_dir, may_be_stopping)
+                earlier = tasks
+                while not update():
+                    await session.changes.changed()
 
     def ask_for_lease(self) -> None:
         """Have the keeper ask for a lease, in case the daemon's own request does not arrive."""
@@ -152,22 +149,3 @@ class KeeperBriefer:
             return
         with socket.socket(socket.AF_UNIX) as placeholder:
             self._duty.keep(placeholder if has_tasks else None)
-
-
-def _update(
-    known: StoppableTask | None, task: Task, observed: Observed | None, engine_root: Path
-) -> StoppableTask:
-    """Describe a task for the keeper. ``known`` may come from an earlier daemon."""
-    if observed is None and known is not None and known.container_id:
-        return known
-    container = observed or task.status.container
-    if task.desired_state < TaskState.RUNNING:
-        container = None
-    root = Path("/") if task.spec.container is None else engine_root
-    return StoppableTask(
-        container_id=container.container_id if container else "",
-        directory=str(root / f"proc/{container.pid if container else 0}"),
-        stop_signal=(observed and observed.stop_signal) or container_of(task.spec).stop_signal,
-        grace=stop_grace_of(task),
-        is_visible=known is not None and known.is_visible,
-    )

@@ -31,9 +31,11 @@ from agent.session.events import (
     SessionOpened,
     SessionOutput,
     SessionPhase,
+    TaskAssigned,
+    TaskRemoved,
 )
 from agent.session.heartbeat import SilentManagerError, send_heartbeat
-from agent.watched import Changes
+from agent.watched import ChangedKeys, Changes
 from swarm.api import codec
 from swarm.api.docker.swarmkit import (
     dispatcher_pb2,
@@ -112,6 +114,8 @@ class Session:
 
     Attributes:
         changes: notified whenever the session's state may have changed.
+        changed_tasks: the IDs of the tasks that were assigned, changed, removed or reported. Read
+            it after ``changes``.
     """
 
     def __init__(
@@ -135,6 +139,7 @@ class Session:
         self._inputs: asyncio.Queue[Callable[[float], None]] = asyncio.Queue()
         self._connection: _Connection | None = None
         self.changes = Changes()
+        self.changed_tasks = ChangedKeys()
         self._users_waiting = 0
         self._description: NodeDescription | None = None  # The last one sent.
 
@@ -228,6 +233,7 @@ class Session:
 
     def report(self, task_id: str, status: TaskStatus) -> None:
         """Send a task's status, now or as soon as there is a session."""
+        self.changed_tasks.add(task_id)
         self._inputs.put_nowait(lambda _: self._core.report(task_id, status))
 
     def set_candidates(self, peers: tuple[Peer, ...]) -> None:
@@ -405,6 +411,9 @@ class Session:
                     reason=output.reason,
                     retry_within=round(output.retry_within, 2),
                 )
+                self._on_event(output)
+            case TaskAssigned(task=Task(id=task_id)) | TaskRemoved(task_id=task_id):
+                self.changed_tasks.add(task_id)
                 self._on_event(output)
             case InputRejected():
                 log.debug("session.input.rejected", reason=output.reason)

@@ -92,15 +92,25 @@ class TaskRunner:
             group.create_task(publish_logs(self._session, self._containers))
             group.create_task(serve_commands(self._session, self._exec))
             group.create_task(self._delete_strays())
-            session = self._session
-            assignments = session.changes.values(lambda: (session.tasks(), self._stand_ins()))
-            async for tasks, _ in assignments:
-                for task_id, known in self._tasks.items():
-                    if not self._stands_in(known.task):
-                        known.update(session.task(task_id))
-                for task in tasks:
-                    if task.spec.attachment is None and task.id not in self._tasks:
-                        self._start(task, has_image=task.spec.container is not None)
+            await self._follow_assignments()
+
+    async def _follow_assignments(self) -> None:
+        session = self._session
+        stand_ins: list[str] = []
+        with session.changed_tasks.reader(task.id for task in session.tasks()) as changed:
+            while True:
+                former_stand_ins, stand_ins = stand_ins, self._stand_ins()
+                for task_id in (*former_stand_ins, *changed()):
+                    self._follow_assignment(task_id)
+                await session.changes.changed()
+
+    def _follow_assignment(self, task_id: str) -> None:
+        task = self._session.task(task_id)
+        if known := self._tasks.get(task_id):
+            if not self._stands_in(known.task):
+                known.update(task)
+        elif task is not None and task.spec.attachment is None:
+            self._start(task, has_image=task.spec.container is not None)
 
     async def leave(self) -> None:
         """Stop and delete all tasks before this node leaves the cluster."""
@@ -111,10 +121,10 @@ class TaskRunner:
             await self._service_task(task, has_image=has_image).delete()
         remove_others(self._host.settings.run_dir, ())
 
-    def observed(self) -> dict[str, Observed]:
-        """Return the last observed state of the tasks' containers, by task ID."""
-        containers = {task_id: known.container.observed for task_id, known in self._tasks.items()}
-        return {task_id: observed for task_id, observed in containers.items() if observed}
+    def observed(self, task_id: str) -> Observed | None:
+        """Return the last observed state of a task's container, or None if it has none."""
+        known = self._tasks.get(task_id)
+        return None if known is None else known.container.observed
 
     def _start(self, task: Task, *, has_image: bool) -> None:
         if self._is_leaving:  # A new task would be left without its networks.

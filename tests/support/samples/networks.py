@@ -34,7 +34,7 @@ from agent.networks import AttachRequest, Networks, NetworkService, ServiceConfi
 from agent.networks.files import NetworkFiles
 from agent.places import HOST
 from agent.runtime.watcher import ContainerWatcher
-from agent.watched import Changes
+from agent.watched import ChangedKeys, Changes
 from swarm import model
 from swarm.errors import (
     NotFoundError,
@@ -103,6 +103,7 @@ class FakeSession:
     up: asyncio.Event = field(default_factory=asyncio.Event)
     next_host: int = 2
     changes: Changes = field(default_factory=Changes)
+    changed_tasks: ChangedKeys = field(default_factory=ChangedKeys)
     has_all_tasks: bool = False
     live_tasks: LiveTasks = field(default_factory=LiveTasks)
     unconfirmed_services: frozenset[str] = frozenset()

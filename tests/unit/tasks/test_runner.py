@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, create_autospec
+from unittest.mock import AsyncMock, create_autospec, patch
 
 import pytest
 from google.protobuf.any_pb2 import Any as Packed
@@ -29,8 +29,9 @@ from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
 from agent.tasks.runner import CLEANUP_SECONDS, QUIET_CLEANUP_ROUNDS, TaskRunner
 from agent.tasks.spec import spec_digest, workload_id
+from agent.tasks.task import ServiceTask
 from agent.tasks.timing import TaskTiming
-from agent.watched import Changes
+from agent.watched import ChangedKeys, Changes
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.errors import ConflictError, HostError, NotFoundError
@@ -76,6 +77,7 @@ class FakeSession:
     log: list[TaskStatus] = field(default_factory=list)
     forgotten: list[str] = field(default_factory=list)
     changes: Changes = field(default_factory=Changes)
+    changed_tasks: ChangedKeys = field(default_factory=ChangedKeys)
     has_all_tasks: bool = True
     phase: SessionPhase | None = SessionPhase.ACTIVE
     unconfirmed_services: frozenset[str] = frozenset()
@@ -292,10 +294,12 @@ class RunnerRig:
 
     def assign(self, assigned: Task) -> None:
         self.session.known[assigned.id] = assigned
+        self.session.changed_tasks.add(assigned.id)
         self.session.changes.notify()
 
     def remove(self, task_id: str) -> None:
         del self.session.known[task_id]
+        self.session.changed_tasks.add(task_id)
         self.session.changes.notify()
 
     async def reached(self, state: str) -> None:
@@ -1133,3 +1137,15 @@ async def test_a_quiet_node_rarely_searches_for_strays(world, virtual_clock, cau
             world.host.engine.state.set(EngineState(phase=Phase.CONNECTING, since=0))
         await asyncio.sleep(CLEANUP_SECONDS)
         assert search.await_count == 2
+
+
+async def test_an_assignment_does_not_concern_the_other_tasks(world: RunnerRig) -> None:
+    world.session.report = lambda _, status: world.session.log.append(status)
+    async with world.start():
+        for number in range(20):
+            world.assign(task(id=f"t{number}", desired_state=TaskState.READY))
+        await until(lambda: sum(it.state is TaskState.READY for it in world.session.log) == 20)
+        with patch.object(ServiceTask, "update", autospec=True) as update:
+            world.assign(task(id="t7", desired_state=TaskState.SHUTDOWN))
+            await until(lambda: update.called)
+        assert {call.args[1].id for call in update.call_args_list} == {"t7"}
