@@ -99,10 +99,15 @@ class _Described(NamedTuple):
 
 
 class Docker(Adapter):
-    """The adapter for Docker. Call :meth:`identify` to check whether the engine is Podman."""
+    """The adapter for Docker. Call :meth:`identify` to check whether the engine is Podman.
+
+    Attributes:
+        network_changes: counts the restarts and events that have outdated a list of networks.
+    """
 
     def __init__(self, path: Path, client: type[Engine] = Engine) -> None:
         super().__init__(client(path), client(path, chunked=False), EngineVersion(api=()))
+        self.network_changes = 0
         self._data_root = ""
         self._warnings: frozenset[str] = frozenset()
         self._changes = 0  # restarts and events that may have changed the description
@@ -118,6 +123,7 @@ class Docker(Adapter):
     async def identify(self) -> Adapter:
         """Query the engine's version and return the matching adapter, for Docker or Podman."""
         self._changes += 1
+        self.network_changes += 1
         self._pools = ()
         self.version = await self._get("/version", _read_version, client=self.plain)
         return Podman(self.api, self.plain, self.version) if self.version.podman else self
@@ -139,6 +145,8 @@ class Docker(Adapter):
             container_id = ""
             if action in _ENDPOINT_ACTIONS:
                 container_id = str((actor.get("Attributes") or {}).get("container"))
+            elif kind == "network":
+                self.network_changes += 1
             yield Event(kind, action, str(actor.get("ID")), container_id)
 
     async def next_change(
@@ -370,6 +378,9 @@ class Docker(Adapter):
         return not await self.is_in_swarm_mode()
 
     async def is_in_swarm_mode(self) -> bool:
+        # Docker 23 and later name their state here. For /info, dockerd runs several programs.
+        if state := (await self.api.ping()).get("Swarm"):
+            return state != "inactive"
         return await self._get(
             "/info", lambda info: bool(info["Swarm"]["LocalNodeState"] != "inactive")
         )

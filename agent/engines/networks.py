@@ -7,7 +7,7 @@ import contextlib
 import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -35,6 +35,13 @@ LAN_DRIVERS: Final = frozenset({"ipvlan", "macvlan"})
 """Drivers of node-local networks whose containers reach those on other nodes."""
 
 log = structlog.get_logger(component="engines")
+
+
+class _Listing(NamedTuple):
+    """The engine's networks, and the numbers of changes that were known before their request."""
+
+    networks: Sequence[EngineNetwork]
+    changes: tuple[int, int]
 
 
 class _Records:
@@ -116,9 +123,8 @@ class EngineNetworks:
         An error can be permanent, for example if the node lacks the ``--config-from`` network.
         """
         self._lock = asyncio.Lock()
-        self._changes = 0  # The number of networks that we have tried to create or remove.
-        self._listings = 0  # The number of list requests that provide() has started.
-        self._listed: Sequence[EngineNetwork] | None = None  # None after we change a network.
+        self._changes = 0  # The number of networks that we or a user have tried to change.
+        self._listing: _Listing | None = None
 
     async def load(self) -> None:
         """Wait until the records have been read. This does not contact the engine."""
@@ -154,6 +160,7 @@ class EngineNetworks:
         dockerd already hides the old copy. So when a prune returns, containers can start as before.
         """
         if self._next_pass is not None and copy_id != self._removing:
+            self._changes += 1
             self.changed.set()
             await wait_for(self._next_pass, REPLACE_SECONDS)
 
@@ -170,20 +177,16 @@ class EngineNetworks:
         name = network.spec.annotations.name
         if PREDEFINED_LABEL in network.spec.annotations.labels:
             return name
-        wanted = {parse_interface(address).network for address in assigned.addresses}
-        earlier = self._listings
         async with self._locked():
-            # Tasks that start together share a list, if it was requested after they arrived.
-            if self._listed is None or self._listings == earlier:
-                self._listings += 1
-                self._listed = None
-                self._listed = await self._list()
-            known = self._listed
-            copies = [existing for existing in known if self._swarm_id(existing) == network.id]
-            for copy in sorted(copies, key=lambda copy: copy.name != name):
-                if wanted <= copy.subnets:
-                    self._provided[copy.name] = network
-                    return copy.name
+            known = self._last_list()
+            copy = self._copy_for(assigned, known)
+            if copy is None:  # The event of a new network may still be on its way.
+                known = await self._list()
+                await self._show_subnets(known)
+                copy = self._copy_for(assigned, known)
+            if copy is not None:
+                self._provided[copy.name] = network
+                return copy.name
             taken = next((existing for existing in known if existing.name == name), None)
             outdated = taken is not None and self._swarm_id(taken) not in {"", network.id}
             if taken is not None and not (outdated and await self._remove(taken)):
@@ -197,16 +200,38 @@ class EngineNetworks:
             self._provided[name] = network
         return name
 
+    def _copy_for(
+        self, assigned: NetworkAttachment, known: Sequence[EngineNetwork]
+    ) -> EngineNetwork | None:
+        """Return a copy that has the subnets of a task's addresses, preferably without a suffix."""
+        network = assigned.network
+        wanted = {parse_interface(address).network for address in assigned.addresses}
+        copies = (copy for copy in known if self._swarm_id(copy) == network.id)
+        suitable = (copy for copy in copies if wanted <= copy.subnets)
+        name = network.spec.annotations.name
+        return min(suitable, key=lambda copy: copy.name != name, default=None)
+
     async def refresh(self) -> None:
         """Read the engine's networks now, without waiting for its next event."""
         if self._docker.version.api and not self._docker.version.podman:
-            await self._list()
+            await self._show_subnets(await self._docker.networks())
 
     async def _list(self) -> Sequence[EngineNetwork]:
-        known = await self._docker.networks()
+        """Ask the engine for its networks. The caller holds the lock."""
+        changes = self._changes, self._docker.network_changes
+        self._listing = _Listing(await self._docker.networks(), changes)
+        return self._listing.networks
+
+    def _last_list(self) -> Sequence[EngineNetwork]:
+        """Return the engine's networks as last listed, or none if they have changed since."""
+        changes = self._changes, self._docker.network_changes
+        if self._listing is None or self._listing.changes != changes:
+            return ()
+        return self._listing.networks
+
+    async def _show_subnets(self, known: Sequence[EngineNetwork]) -> None:
         if not self._withdrawn:
             await self._subnets.follow_docker(self._docker, known)
-        return known
 
     async def lans(self) -> dict[str, Network]:
         """Return the swarm's macvlan and ipvlan networks in the engine, by the IDs of their copies.
@@ -241,8 +266,8 @@ class EngineNetworks:
             if self._withdrawn:
                 return True
             attachable: Mapping[str, Network] = {network.id: network for network in self.attachable}
-            known = await self._list()
-            changes = self._changes
+            known = self._last_list() or await self._list()
+            await self._show_subnets(known)
             needed = in_use()
             kept = {"", *attachable, *needed}
             accepted = [
@@ -260,8 +285,7 @@ class EngineNetworks:
                         log.warning("engine.network.refused", name=name, reason=str(error))
                     refusals[network.id] = str(error)
             self._refusals = refusals
-            if self._changes != changes:
-                known = await self._docker.networks()
+            known = self._last_list() or await self._list()
             await self._restore_provided(known, needed)
             await self._reconnect_containers(known, attachable)
         return all(accepted)
@@ -330,7 +354,6 @@ class EngineNetworks:
         return self._records.swarm_ids.get(copy.id, "")
 
     async def _create(self, network: Network, name: str) -> str:
-        self._listed = None
         self._changes += 1
         engine_id = await self._docker.create_network(network, name)
         if not is_overlay(network):
@@ -344,7 +367,6 @@ class EngineNetworks:
 
     async def _remove(self, copy: EngineNetwork) -> bool:
         """Remove one of the engine's networks; return False if containers still use it."""
-        self._listed = None
         self._changes += 1
         self._removing = copy.id
         try:

@@ -9,7 +9,10 @@ from aiohttp import web
 
 from agent.engines import adapter, docker, plugin
 from agent.engines.docker import Docker
+from agent.engines.networks import EngineNetworks
+from agent.engines.subnets import SharedSubnets
 from swarm.errors import UnavailableError
+from swarm.model import Network, NetworkAttachment
 
 
 class Server:
@@ -19,6 +22,9 @@ class Server:
         self.infos = 0
         self.status = 200
         self.events = []
+        self.headers = {}
+        self.networks = []
+        self.listings = 0
 
     async def answer(self, request):
         if request.path == "/events":
@@ -31,9 +37,12 @@ class Server:
             return web.Response(text="\n".join(lines))
         if request.path == "/plugins":
             return web.json_response([])
+        if request.path == "/networks":
+            self.listings += 1
+            return web.json_response(self.networks)
         self.infos += request.path == "/info"
         body = {"ApiVersion": "1.41", "ServerVersion": str(self.infos)}
-        return web.json_response(body, status=self.status)
+        return web.json_response(body, status=self.status, headers=self.headers)
 
 
 @pytest.fixture
@@ -102,3 +111,30 @@ async def test_a_ping_fails_unless_the_engine_answers_with_success(server, engin
         hung.listen()
         with pytest.raises(UnavailableError, match="no response"):
             await asyncio.wait_for(engine.ping(), 30)
+
+
+@pytest.mark.parametrize("state", ["inactive", "pending", "locked", "active/worker"])
+async def test_swarm_mode_is_read_from_a_ping(server, engine, state):
+    server.headers = {"Swarm": state}
+    assert await engine.is_in_swarm_mode() == (state != "inactive")
+    assert server.infos == 0
+
+
+async def test_tasks_share_a_list_of_networks_until_one_changes(server, engine, tmp_path):
+    ipam = {"Options": {"network": "n1"}, "Config": [{"Subnet": "10.0.1.0/24"}]}
+    copy = {"Id": "e1", "Name": "blue", "Driver": plugin.NAME, "IPAM": ipam}
+    server.networks = [copy]
+    copies = EngineNetworks(engine, tmp_path / "records", SharedSubnets())
+    assigned = NetworkAttachment(network=Network(id="n1"), addresses=("10.0.1.2/24",))
+
+    async def provide_after(*events):
+        server.events = events
+        assert len([event async for event in engine.events(since=0)]) == len(events)
+        return await copies.provide(assigned), server.listings
+
+    assert await provide_after() == ("blue", 1)
+    assert await provide_after(("network", "connect"), ("container", "create")) == ("blue", 1)
+    copy["Name"] = "blue.2"
+    assert await provide_after(("network", "destroy")) == ("blue.2", 2)
+    await engine.identify()
+    assert await provide_after() == ("blue.2", 3)

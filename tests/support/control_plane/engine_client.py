@@ -28,6 +28,10 @@ class Client(Engine):
         except TimeoutError as error:
             raise UnavailableError("the container engine is not responding") from error
 
+    async def ping(self):
+        """Return no headers, so that the caller asks the engine's model."""
+        return {}
+
     @contextlib.asynccontextmanager
     async def stream(self, method, path, body=None, *, query=None, **_):
         engine = self._engine
