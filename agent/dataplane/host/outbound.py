@@ -11,7 +11,7 @@ therefore shadow other hosts, and they come from a range to which the host has n
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from agent.dataplane import names
@@ -106,6 +106,8 @@ class OutboundAccess:
         # of the pool.
         self._pairs: dict[str, dict[int, _AddressPair]] = {}
         self._with_shared_mac: set[str] = set()  # endpoint IDs
+        self._owners: dict[object, str] = {}  # endpoint IDs, by interface name and by address
+        self._by_netns: dict[str, str] = {}  # endpoint IDs
 
     def attach(self, endpoint: LocalEndpoint) -> None:
         """Give a container outbound access. A failure changes nothing."""
@@ -136,8 +138,7 @@ class OutboundAccess:
             else:
                 self._remove()
         except SwarmError:
-            self.endpoints[endpoint_id] = endpoint
-            self._pairs[endpoint_id] = pairs
+            self._register(endpoint, pairs)
             raise
         self._with_shared_mac.discard(endpoint_id)
 
@@ -154,18 +155,15 @@ class OutboundAccess:
         pairs = self._pairs[endpoint_id]
         return tuple(pairs[version].address for version in self._versions(endpoint))
 
-    def needs(self, subjects: Container[object]) -> bool:
+    def needs(self, subjects: Iterable[object]) -> bool:
         """Return whether ``subjects`` contains an outbound interface's name or address."""
-        for endpoint_id in self.endpoints:
-            if names.outbound_name(endpoint_id) in subjects:
-                return True
-            if any(ip in subjects for ip in self.addresses(endpoint_id)):
-                return True
-        return False
+        return any(subject in self._owners for subject in subjects)
 
     def recall(self) -> None:
         """Forget all endpoints, and read from the kernel which addresses their interfaces have."""
         self.endpoints.clear()
+        self._owners.clear()
+        self._by_netns.clear()
         self._pairs.clear()
         self._with_shared_mac.clear()
         self.host_routes = self._runner.kernel.routes()
@@ -197,8 +195,7 @@ class OutboundAccess:
             ConflictError: the container already has outbound access through another network.
             ExhaustedError: all addresses are in use.
         """
-        others = [other for other in self.endpoints.values() if other.id != endpoint.id]
-        if any(other.netns == endpoint.netns for other in others):
+        if self._by_netns.get(endpoint.netns, endpoint.id) != endpoint.id:
             raise ConflictError(
                 f"container {endpoint.container} has outbound access through another network"
             )
@@ -206,8 +203,17 @@ class OutboundAccess:
         for version in self._versions(endpoint):
             if version not in pairs:
                 pairs[version] = self._new_pair(version)
+        self._register(endpoint, pairs)
+
+    def _register(self, endpoint: LocalEndpoint, pairs: dict[int, _AddressPair]) -> None:
+        self.forget(endpoint.id)
         self._pairs[endpoint.id] = pairs
         self.endpoints[endpoint.id] = endpoint
+        self._by_netns[endpoint.netns] = endpoint.id
+        self._owners.update(dict.fromkeys(self._subjects(endpoint.id), endpoint.id))
+
+    def _subjects(self, endpoint_id: str) -> tuple[object, ...]:
+        return names.outbound_name(endpoint_id), *self.addresses(endpoint_id)
 
     def _new_pair(self, version: int) -> _AddressPair:
         pool = self._pool(version)
@@ -225,7 +231,10 @@ class OutboundAccess:
 
     def forget(self, endpoint_id: str) -> None:
         """Forget an endpoint, without changing the kernel."""
-        self.endpoints.pop(endpoint_id, None)
+        if endpoint_id in self.endpoints:
+            for subject in self._subjects(endpoint_id):
+                self._owners.pop(subject, None)
+            del self._by_netns[self.endpoints.pop(endpoint_id).netns]
         self._pairs.pop(endpoint_id, None)
 
     def repair(self) -> CheckResult:
@@ -254,13 +263,13 @@ class OutboundAccess:
             self._forwarding.remove_leftovers()
         return CheckResult(drift=len(observed))
 
-    def repair_interfaces(self, ports: Container[str]) -> CheckResult:
+    def repair_interfaces(self, ports: Iterable[str]) -> CheckResult:
         """Repair the container ends of the outbound links whose host ends are in ``ports``."""
         interfaces = []
         unmanaged = self._unmanaged()
-        for endpoint in self.endpoints.values():
-            if names.outbound_name(endpoint.id) in ports:
-                objects = self._interface_objects(endpoint, unmanaged)
+        for port in ports:
+            if endpoint_id := self._owners.get(port):
+                objects = self._interface_objects(self.endpoints[endpoint_id], unmanaged)
                 interfaces += [item for item in objects if isinstance(item, ContainerInterface)]
         wanted = keyed(interfaces)
         observed = self._runner.kernel.observe_containers(OUTBOUND, wanted)

@@ -573,8 +573,11 @@ def test_an_outbound_interface_is_planned_without_the_others(settings, kernel, m
         endpoint = make.endpoint(1, 9, out=True)
         with counting_lines() as lines:
             reconciler.attach(endpoint)
+            (address,) = reconciler.outbound.addresses(endpoint.id)
+            assert reconciler.outbound.needs({address})
             reconciler.detach(endpoint.id)
-        costs.add(lines["plan"])
+            assert not reconciler.outbound.needs({address})
+        costs.add(lines["plan"] + lines["OutboundAccess.addresses"])
     (cost,) = costs
     assert cost > 0
     assert_in_wanted_state(reconciler, kernel)
