@@ -8,14 +8,15 @@ daemons and the engine, without the containers' shims. ``SWARM_BENCH_PROJECTS`` 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from bench.footprint import cpu_seconds_of
-from bench.rounds import MIN_ROUNDS, alternate, compare
+from bench.rounds import MIN_ROUNDS, compare, limited
 from bench.swarms import NETWORK, PEER, Client, Swarm, two_swarms
 from bench.table import Row, progress
 from swarmctl.lab.engine import IMAGE
@@ -34,36 +35,46 @@ TARGETS: Final = {DEPLOY: 1 / 1.25, RUN: 1 / 1.2, IDLE: 1 / 1.2}
 
 def run() -> Sequence[Row]:
     with two_swarms("projects", workers=0) as swarms:
-        rounds = alternate({swarm: partial(_round, swarm) for swarm in swarms}, MIN_ROUNDS)
+        orders = itertools.islice(itertools.cycle((swarms, swarms[::-1])), limited(MIN_ROUNDS))
+        rounds = [_round(order) for order in orders]
     rows = []
     for step, target in TARGETS.items():
-        ours, theirs = ([costs[step] for costs in rounds[swarm]] for swarm in swarms)
+        ours, theirs = ([costs[step, swarm] for costs in rounds] for swarm in swarms)
         rows.append(compare(step, ours, theirs, unit="s", peer=PEER, target=target))
     return rows
 
 
-def _round(swarm: Swarm) -> dict[str, float]:
-    costs = {DEPLOY: _cost(swarm, _deploy), RUN: _cost(swarm, _run_containers)}
+def _round(swarms: Sequence[Swarm]) -> dict[tuple[str, Swarm], float]:
+    """Return the CPU seconds of each step. The swarms work in turn, and rest at the same time."""
+    costs: dict[tuple[str, Swarm], float] = {}
+
+    @contextlib.contextmanager
+    def measured(step: str, swarm: Swarm) -> Iterator[None]:
+        before = _cpu_seconds(swarm)
+        yield
+        used = {pid: now - before.get(pid, 0) for pid, now in _cpu_seconds(swarm).items()}
+        costs[step, swarm] = sum(used.values())
+        progress(f"{swarm.engines[0].host}: {step}: {costs[step, swarm]:.2f} s")
+
+    for step, work in ((DEPLOY, _deploy), (RUN, _run_containers)):
+        for swarm in swarms:
+            with measured(step, swarm):
+                work(swarm)
     time.sleep(SETTLE)
-    costs[IDLE] = _cost(swarm, lambda _: time.sleep(60))
-    shown = ", ".join(f"{step} {seconds:.2f} s" for step, seconds in costs.items())
-    progress(f"{swarm.engines[0].host}: {shown}")
-    _remove(swarm)
+    with measured(IDLE, swarms[0]), measured(IDLE, swarms[1]):
+        time.sleep(60)
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(_remove, swarms))
     return costs
 
 
-def _cost(swarm: Swarm, step: Callable[[Swarm], None]) -> float:
-    def read() -> dict[int, float]:
-        seconds = {}
-        for pid, name in swarm.processes().items():
-            if name not in {"containerd-shim", "sh"}:  # The lab's shell inherits the shims' time.
-                with contextlib.suppress(OSError):
-                    seconds[pid] = cpu_seconds_of(pid)
-        return seconds
-
-    before = read()
-    step(swarm)
-    return sum(seconds - before.get(pid, 0) for pid, seconds in read().items())
+def _cpu_seconds(swarm: Swarm) -> dict[int, float]:
+    seconds = {}
+    for pid, name in swarm.processes().items():
+        if name not in {"containerd-shim", "sh"}:  # The lab's shell inherits the shims' time.
+            with contextlib.suppress(OSError):
+                seconds[pid] = cpu_seconds_of(pid)
+    return seconds
 
 
 def _deploy(swarm: Swarm) -> None:
