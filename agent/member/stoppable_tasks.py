@@ -35,15 +35,21 @@ class StoppableTasks:
         self._container = container
         self._is_visible = is_visible
         self._root: Path | None = None
-        self._sources: dict[str, tuple[Task, Observed | None, Path]] = {}
-        self._unseen: set[str] = set()  # No report tells when these tasks' processes appear.
+        self._unseen: dict[str, Observed | None] = {}
+        """The containers whose processes were not found, by task ID.
+
+        A task makes no report when it gets a process, so these are compared at every update.
+        """
 
     def update(self, changed: Iterable[str], engine_root: Path) -> bool:
         """Describe the tasks with these IDs again, and return whether any description differs."""
-        due = {*changed, *self._unseen}
+        due = set(changed)
         if engine_root != self._root:
             self._root = engine_root
             due.update(self.by_id)
+        for task_id, observed in self._unseen.items():
+            if self._container(task_id) != observed:
+                due.add(task_id)
         differs = False
         for task_id in sorted(due):
             before = self.by_id.get(task_id)
@@ -52,22 +58,18 @@ class StoppableTasks:
         return differs
 
     def _update_task(self, task_id: str, engine_root: Path) -> None:
-        self._unseen.discard(task_id)
+        self._unseen.pop(task_id, None)
         task = self._task(task_id)
         if task is None or not _may_run(task):
             self.by_id.pop(task_id, None)
-            self._sources.pop(task_id, None)
             return
-        known = self.by_id.get(task_id)
-        source = task, self._container(task_id), engine_root
-        if known is None or source != self._sources.get(task_id):
-            known = _describe(known, *source)
-            self._sources[task_id] = source
+        observed = self._container(task_id)
+        known = _describe(self.by_id.get(task_id), task, observed, engine_root)
         if known.container_id and not known.is_visible:
             if self._is_visible(known):
                 known = replace(known, is_visible=True)
             else:
-                self._unseen.add(task_id)
+                self._unseen[task_id] = observed
         self.by_id[task_id] = known
 
 
