@@ -393,16 +393,19 @@ class Reconciler:
 
     # --- checks --------------------------------------------------------------------------------
 
-    def check_host(self) -> CheckResult:
-        """Check and repair the outbound interfaces and the host's rules."""
+    def check_host(self, *, may_skip: bool = False) -> CheckResult:
+        """Check and repair the outbound interfaces and the host's rules.
+
+        With ``may_skip``, a container is only entered if something may have changed in it.
+        """
         if not self.networks and self.kernel.routers():
             return CheckResult()  # Before the takeover, a check would remove everything.
         for endpoint_id in list(self.outbound.endpoints):
             if self.networks.of_endpoint(endpoint_id) is None:
                 self.outbound.forget(endpoint_id)
         self.outbound.mtu = self.kernel.uplink_mtu()
-        result = self.senders.check() + self.outbound.repair() + self.forwarding.repair()
-        return result + self.routes.repair()
+        result = self.senders.check() + self.outbound.repair(may_skip=may_skip)
+        return result + self.forwarding.repair() + self.routes.repair()
 
     def check_router(self, network_id: str, *, may_skip: bool = False) -> CheckResult:
         """Check and repair a router, except for the interfaces inside containers.
@@ -420,9 +423,11 @@ class Reconciler:
             return CheckResult()
         created = self.kernel.create_router(network.router)
         monitor.suspect(network.router)
-        observed = self.kernel.observe(network.router, _without_containers(network.objects()))
-        missing = network.remove_missing_endpoints(observed)
         wanted = _without_containers(network.objects())
+        observed = self.kernel.observe(network.router, wanted)
+        missing = network.remove_missing_endpoints(observed)
+        if missing:
+            wanted = _without_containers(network.objects())
         result = self.runner.repair(network.router, wanted, observed)
         gone: list[str] = []
         failures = list(result.failures)

@@ -119,7 +119,7 @@ class Repairs:
         self.intact = {network_id for network_id, check in networks.items() if not check.failures}
         steps += networks.values()
         steps.append(await self._check(lambda node: node.kernel.check_fast_path()))
-        steps.append(await self._check_place(HOST, force=False))
+        steps.append(await self._check_place(HOST, force=False, may_skip=may_skip))
         steps.append(await self._check(lambda node: node.mesh.check()))  # after the host's tables
         result = sum(steps, CheckResult())
         self._report(result)
@@ -139,7 +139,7 @@ class Repairs:
         """Check the host or a router with its tables, or the tables in a container."""
         own = CheckResult()
         if place is HOST:
-            own = await self._check(Reconciler.check_host)
+            own = await self._check(partial(Reconciler.check_host, may_skip=may_skip))
         elif not isinstance(place, ContainerNetns):
             own = await self._check(partial(Reconciler.check_router, may_skip=may_skip), place)
 

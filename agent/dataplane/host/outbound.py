@@ -237,13 +237,24 @@ class OutboundAccess:
             del self._by_netns[self.endpoints.pop(endpoint_id).netns]
         self._pairs.pop(endpoint_id, None)
 
-    def repair(self) -> CheckResult:
-        """Check and repair all outbound interfaces and their nftables table."""
+    def repair(self, *, may_skip: bool = False) -> CheckResult:
+        """Check and repair all outbound interfaces and their nftables table.
+
+        With ``may_skip``, their ends in containers are only compared if they may have changed.
+        """
         for endpoint_id in self._pairs.keys() - self.endpoints.keys():
             del self._pairs[endpoint_id]
-        self._move_gateways()
+        has_moved = self._move_gateways()
         kernel = self._runner.kernel
+        monitor = kernel.monitor.containers
         wanted = self.objects()
+        compared = []
+        for item in tuple(wanted.values()):
+            if isinstance(item, ContainerInterface):
+                if may_skip and not has_moved and monitor.skip_comparison((OUTBOUND, item.ifname)):
+                    del wanted[item.key]
+                else:
+                    compared.append(item)
         observed = kernel.observe(OUTBOUND, wanted)
         if wanted:
             versions: set[int] = set()
@@ -251,6 +262,11 @@ class OutboundAccess:
                 versions.update(self._versions(endpoint))
             self._forwarding.enable(versions)
             result = self._runner.repair(OUTBOUND, wanted, observed)
+            if not result.drift and not result.failures:
+                for interface in compared:
+                    monitor.trust(OUTBOUND, interface)
+            elif may_skip:
+                result += self.repair()  # The skipped ends may depend on what has changed.
             table = firewall.outbound_table(self._settings.port)
             if observed.get(table.key) != table:
                 kernel.forget_untranslated(
@@ -275,14 +291,15 @@ class OutboundAccess:
         observed = self._runner.kernel.observe_containers(OUTBOUND, wanted)
         return self._runner.repair(OUTBOUND, wanted, observed)
 
-    def _move_gateways(self) -> None:
-        """Replace gateway addresses that now shadow part of one of the host's routes."""
+    def _move_gateways(self) -> bool:
+        """Replace gateway addresses that now shadow part of a route. Return whether any did."""
         gateway = self._pool(4)[_GATEWAY]
         former = {pairs[4].gateway for pairs in self._pairs.values() if 4 in pairs} - {gateway}
         hiding = {ip for ip in former if any(ip in route.target for route in self.host_routes)}
         for pairs in self._pairs.values():
             if 4 in pairs and pairs[4].gateway in hiding:
                 pairs[4] = pairs[4]._replace(gateway=gateway)
+        return bool(hiding)
 
     def _pool(self, version: int) -> IPNetwork:
         if version == 6:

@@ -69,16 +69,17 @@ def test_a_change_without_a_notification_is_repaired_after_the_last_skip(
     assert checks_until_repair(one) == MAX_SKIPS + 1
 
 
+@pytest.mark.parametrize("interface", ["eth0", "gw0"])
 @pytest.mark.parametrize("is_noticed", [True, False], ids=["noticed", "unnoticed"])
 def test_a_container_is_compared_after_a_notification_or_the_last_skip(
-    world: Overlay, network: Any, is_noticed: bool
+    world: Overlay, network: Any, is_noticed: bool, interface: str
 ) -> None:
     net = network(1)
     one, _ = world.pair(net, planes=1)
-    container = world.attach(one, net, "10.0.1.2/24")
+    container = world.attach(one, net, "10.0.1.2/24", out=True)
     for _ in range(2):  # After the first comparison, the number of skips varies.
         make_quiet(one)
-    container.sh("ip link set eth0 mtu 1300")
+    container.sh(f"ip link set {interface} mtu 1300")
     if is_noticed:
         one.in_worker(notifications.consume_of_containers)
     assert checks_until_repair(one) == (1 if is_noticed else MAX_SKIPS + 1)
