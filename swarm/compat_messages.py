@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from swarm.contract import CLONE_PREFIX, ENGINE_WARNING, REFUSED_PREFIX
 
 if TYPE_CHECKING:  # The model takes too long to import for short commands.
-    from swarm.model import TaskStatus, UpdateStatus
+    from swarm.model import TaskReason, TaskStatus, UpdateStatus
 
 _OLD_VERSION: Final = "an old version still runs in "
 
@@ -71,11 +71,24 @@ def split_warnings(message: str) -> tuple[str, list[str]]:
     return text, warnings
 
 
-def failed_after_start(status: TaskStatus) -> bool:
-    """Return whether a failed task had been running. Such a task keeps its last message."""
-    return status.message == "started"
+def reason_of(status: TaskStatus) -> TaskReason:
+    """Return why a task has ended, from its texts if the status has no typed reason.
 
+    Compatibility with Docker, and with 0.9 and earlier: their nodes report no reason, and their
+    managers drop it.
+    """
+    from swarm.keeper_protocol import EXITED, FINISHED
+    from swarm.model import TaskReason, TaskState
 
-def was_unhealthy(status: TaskStatus) -> bool:
-    """Return whether a task was stopped because of its health check."""
-    return "unhealthy container" in status.err
+    if status.reason:
+        return status.reason
+    if status.err == EXITED:
+        return TaskReason.EXITED_UNATTENDED
+    if status.err == FINISHED:
+        return TaskReason.FINISHED_UNATTENDED
+    if status.state is not TaskState.FAILED:
+        return TaskReason.NONE
+    if "unhealthy container" in status.err:
+        return TaskReason.UNHEALTHY
+    has_started = status.message == "started"  # A failed task keeps its last message.
+    return TaskReason.RUN_FAILED if has_started else TaskReason.START_FAILED

@@ -43,6 +43,9 @@ MAX_ORDER: Final = len(PREFIX) + NONCE_SIZE + MAX_TASKS * _DIGEST_SIZE + _MAC_SI
 EXITED: Final = "exited while its node had no daemon; the exit code is unknown"
 """The error of a task whose exit a keeper has reported."""
 
+FINISHED: Final = "finished with exit code 0 while its node had no daemon"
+"""The error of such a task if it turns out to have succeeded, after it was shut down."""
+
 
 class Answer(NamedTuple):
     """A keeper's answer to an order or a query.

@@ -116,6 +116,22 @@ class TaskState(IntEnum):
     ORPHANED = 832
 
 
+class TaskReason(IntEnum):
+    """Why a task has failed, or has exited without a known outcome."""
+
+    NONE = 0
+    START_FAILED = 1
+    """It failed before its command ran."""
+    RUN_FAILED = 2
+    """It failed after its command had started, usually by a non-zero exit code."""
+    UNHEALTHY = 3
+    """It was stopped because of its health check."""
+    EXITED_UNATTENDED = 4
+    """It exited while its node had no daemon, and the exit code is not known yet."""
+    FINISHED_UNATTENDED = 5
+    """It exited with status 0 while its node had no daemon, and was shut down meanwhile."""
+
+
 class IssuanceState(IntEnum):
     """State of a node's certificate; ROTATE asks the node to renew it at once."""
 
@@ -390,6 +406,15 @@ class UpdateStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskStatus:
+    """A task's last known state.
+
+    Attributes:
+        healthy_at: when the command had first started and passed its health check, if it has one.
+            It may not listen yet. A node reports this on the clock of ``timestamp``, and managers
+            store it on the clock of ``applied_at``.
+        reason: why the task has ended. Docker and earlier releases set neither of these two.
+    """
+
     timestamp: int | None = None
     state: TaskState = TaskState.NEW
     message: str = ""
@@ -399,6 +424,8 @@ class TaskStatus:
     applied_by: str = ""
     applied_at: int | None = None
     run_time: int | None = None
+    healthy_at: int | None = None
+    reason: TaskReason = TaskReason.NONE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

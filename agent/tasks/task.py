@@ -31,11 +31,10 @@ from agent.tasks.status import MESSAGES, container_status, explain_absence, may_
 from agent.tasks.stop_signal import StopSignal
 from agent.tasks.timing import TaskTiming
 from agent.watched import Changes, Watched, next_poll
-from swarm.compat_messages import split_warnings
+from swarm.compat_messages import reason_of, split_warnings
 from swarm.contract import ENGINE_WARNING
 from swarm.errors import InvariantError, SwarmError, UnavailableError
-from swarm.keeper_protocol import EXITED
-from swarm.model import PortStatus, PublishMode, Task, TaskState, TaskStatus
+from swarm.model import PortStatus, PublishMode, Task, TaskReason, TaskState, TaskStatus
 from swarm.settings.stop_grace import stop_grace_of
 from swarm.util.backoff import Backoff
 
@@ -242,7 +241,9 @@ class ServiceTask:
                 await self._delete_container()
             elif observed is not None and not observed.state.over:
                 await self._stop()
-            elif observed is not None and self.task.status.err == EXITED:
+            elif (
+                observed is not None and reason_of(self.task.status) is TaskReason.EXITED_UNATTENDED
+            ):
                 await self._report_exit_code()
         except SwarmError as error:
             log.warning("task.leftover", task=self.task.id, reason=str(error))
@@ -273,13 +274,13 @@ class ServiceTask:
         await self._stop()
         await self._end(TaskState.FAILED, reason)
 
-    async def _end(self, state: TaskState, reason: str = "") -> None:
+    async def _end(self, state: TaskState, err: str = "", reason: TaskReason | None = None) -> None:
         """Report the end of a task whose command no longer runs, and then disconnect it.
 
         The report comes first, because the clean-up needs the data plane, which may be stalled.
         """
         self._backend.withdraw()
-        self._report(state, reason)
+        self._report(state, err, reason=reason)
         with self._cleaning_up():
             await self._disconnect()
 
@@ -424,7 +425,9 @@ class ServiceTask:
 
     async def _become_healthy(self) -> None:
         await first_of(self.container.healthy(), self._report_failing_checks())
-        self._healthy_at = time.monotonic_ns()
+        observed = self.container.observed
+        if observed is not None and observed.healthy:
+            self._healthy_at = time.monotonic_ns()
 
     async def _report_failing_checks(self) -> None:
         """Show in the status of a starting task why its health check fails, until cancelled."""
@@ -448,6 +451,7 @@ class ServiceTask:
         loop = asyncio.get_running_loop()
         began = loop.time()
         is_reported = False
+        is_health_reported = self._state is not TaskState.STARTING
 
         def is_well() -> bool:
             observed = self.container.observed
@@ -470,6 +474,11 @@ class ServiceTask:
                 self._backend.announce_portless()
                 self.report_container()
                 is_reported = True
+            is_slow = loop.time() - began >= self._timing.health_report
+            if is_slow and not (is_reported or is_health_reported) and is_well():
+                self._report(TaskState.STARTING)
+                self._message = MESSAGES[TaskState.RUNNING]  # See _start().
+                is_health_reported = True
             self._backend.announce_names()
             await self._changes.changed(self._timing.poll)  # the kernel does not report a listen()
         if is_well() and not is_reported:
@@ -509,7 +518,7 @@ class ServiceTask:
             cause = "dockerexec: unhealthy container"  # Monitoring tools match this text.
             if code:
                 cause = f"task: non-zero exit ({code}): {cause}"
-            await self._end(TaskState.FAILED, f"{cause}\n{output}".strip())
+            await self._end(TaskState.FAILED, f"{cause}\n{output}".strip(), TaskReason.UNHEALTHY)
         else:
             self._backend.withdraw()
             self.report_container()
@@ -578,7 +587,14 @@ class ServiceTask:
             return None
         return time.monotonic_ns() - self._healthy_at
 
-    def _report(self, state: TaskState, err: str = "", *, has_container: bool = True) -> None:
+    def _report(
+        self,
+        state: TaskState,
+        err: str = "",
+        *,
+        reason: TaskReason | None = None,
+        has_container: bool = True,
+    ) -> None:
         observed = self.container.observed if has_container else None
         container = container_status(observed) if state >= TaskState.STARTING else None
         ports = () if observed is None else observed.ports
@@ -589,8 +605,17 @@ class ServiceTask:
         self._message = MESSAGES.get(state, self._message)
         # Managers read from a failed task's exact message whether it has run.
         warnings = () if state is TaskState.FAILED else self._warnings
+        now = time.time_ns()
+        healthy_at = self._healthy_at
+        if healthy_at is not None:
+            healthy_at += now - time.monotonic_ns()
+        if reason is None and state is TaskState.FAILED:
+            has_run = self._message == MESSAGES[TaskState.RUNNING]
+            reason = TaskReason.RUN_FAILED if has_run else TaskReason.START_FAILED
         status = TaskStatus(
-            timestamp=time.time_ns(),
+            timestamp=now,
+            healthy_at=healthy_at,
+            reason=reason or TaskReason.NONE,
             state=state,
             message=ENGINE_WARNING.join((self._message, *warnings)),
             err=err,

@@ -16,6 +16,8 @@ class TaskTiming:
             announce slow commands too early, and more would delay commands that never listen.
         takeover: replaces ``listen`` for a task with published ports whose predecessor is still
             serving, as with start-first. It is expected to listen, and no client is waiting for it.
+        health_report: how long a healthy task may take to listen before its health is reported
+            separately. Each report is a write to the managers' log.
         poll: the interval between checks for a listening socket.
         recheck: the longest interval between checks of a running task's sockets.
         portless: how long to keep checking whether a running task without sockets has opened one.
@@ -32,6 +34,7 @@ class TaskTiming:
 
     listen: float = 3.0
     takeover: float = 30.0
+    health_report: float = 0.25
     poll: float = 0.05
     recheck: float = 30.0
     portless: float = 300.0

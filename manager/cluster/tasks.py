@@ -22,7 +22,7 @@ from manager.cluster.nodes import has_overlay_driver
 from manager.cluster.policy import check_node_policy, escapes_limits
 from manager.cluster.service_addressing import has_addressing
 from manager.store import Transaction, View
-from swarm.compat_messages import failed_after_start
+from swarm.compat_messages import reason_of
 from swarm.contract import PULL_ONLY_LABEL
 from swarm.errors import (
     InvalidArgumentError,
@@ -39,6 +39,7 @@ from swarm.model import (
     Node,
     Service,
     Task,
+    TaskReason,
     TaskSpec,
     TaskState,
     TaskStatus,
@@ -170,7 +171,7 @@ def has_run(task: Task) -> bool:
     """Return whether a task's command has ever started, according to its node's reports."""
     status = task.status
     if status.state is TaskState.FAILED:
-        return failed_after_start(status)
+        return reason_of(status) in {TaskReason.RUN_FAILED, TaskReason.UNHEALTHY}
     if status.state in {TaskState.RUNNING, TaskState.COMPLETE}:
         return True
     has_container = status.container is not None and bool(status.container.container_id)
@@ -180,6 +181,23 @@ def has_run(task: Task) -> bool:
 def status_time(task: Task) -> int:
     """Return the time of a task's last status change, preferring the managers' timestamp."""
     return task.status.applied_at or task.status.timestamp or task.meta.updated_at or 0
+
+
+def healthy_since(task: Task) -> int | None:
+    """Return when a task first became healthy, on the clock of :func:`status_time`, or None.
+
+    This is the moment at which Docker reports a task as running: its command has started and has
+    passed its health check, but may not listen yet. The time is kept after the task has ended.
+    """
+    status = task.status
+    if status.healthy_at is not None:
+        return status.healthy_at
+    # Compatibility with Docker, and with 0.9 and earlier: they do not record this time.
+    if status.state is TaskState.RUNNING:
+        return status_time(task)
+    if status.run_time is not None:
+        return status_time(task) - status.run_time
+    return None
 
 
 def runtime_of(spec: TaskSpec) -> str:

@@ -49,7 +49,7 @@ from manager.dispatcher.keepers import Keepers
 from manager.dispatcher.mass_loss import is_drained, is_mass_loss
 from manager.dispatcher.sessions import Sessions, heartbeat_period
 from manager.dispatcher.stop_leases import StopLeases
-from manager.dispatcher.task_status import after_report
+from manager.dispatcher.task_status import after_report, as_stored
 from manager.store import Change, Store, Transaction
 from swarm.errors import (
     InvariantError,
@@ -437,7 +437,7 @@ class Dispatcher:
             task_id, status = update
             task = tx.tasks.get(task_id)
             if task is not None and task.node_id == node_id and (new := after_report(task, status)):
-                stored = replace(new, applied_by=applied_by, applied_at=tx.now)
+                stored = as_stored(task, new, applied_by, tx.now)
                 tx.update(replace(task, status=stored))
 
         await transact_in_batches(self._store, updates, build)

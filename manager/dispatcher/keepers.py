@@ -21,7 +21,7 @@ from manager.cluster.tasks import is_active, is_live
 from manager.dispatcher.keeper_client import AskKeeper
 from manager.dispatcher.live_tasks import list_live_tasks, may_be_announced
 from manager.dispatcher.sessions import Sessions
-from manager.dispatcher.task_status import after_exit, after_stop
+from manager.dispatcher.task_status import after_exit, after_stop, has_same_facts
 from manager.store import Change, Store, Transaction, View
 from swarm import keeper_protocol, timing
 from swarm.errors import WireError
@@ -238,7 +238,7 @@ class Keepers:
         keeper = self._keepers[task.node_id]
         if task_id in keeper.exited:
             status = after_exit(view, task)
-            return None if status == task.status else status
+            return None if has_same_facts(status, task.status) else status
         return after_stop(task) if task_id in keeper.ended else None
 
     def _store_status(self, tx: Transaction, task_id: str) -> None:

@@ -1,28 +1,25 @@
 """Decides how the reports of daemons and keepers change a task's status. This does no I/O.
 
 A keeper sees that a process is gone, but not its exit code. So the leader notes such an exit in the
-task's error, and the node's next daemon adds the outcome.
+task's status, and the node's next daemon adds the outcome.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Final
 
-from manager.cluster.tasks import is_active
+from manager.cluster.tasks import healthy_since, is_active
 from manager.store import View
-from swarm.keeper_protocol import EXITED
-from swarm.model import Task, TaskState, TaskStatus, UpdateState
+from swarm.compat_messages import reason_of
+from swarm.keeper_protocol import EXITED, FINISHED
+from swarm.model import Task, TaskReason, TaskState, TaskStatus, UpdateState
 from swarm.presence import meaning_of
 from swarm.specs import restart_policy_of
-
-FINISHED: Final = "finished with exit code 0 while its node had no daemon"
-"""The error of such a task if it turns out to have succeeded, after it was shut down."""
 
 
 def exited_without_daemon(task: Task) -> bool:
     """Return whether only a keeper has reported a task's exit. Its state may still be RUNNING."""
-    return task.status.err == EXITED
+    return reason_of(task.status) is TaskReason.EXITED_UNATTENDED
 
 
 def after_report(task: Task, status: TaskStatus) -> TaskStatus | None:
@@ -32,29 +29,63 @@ def after_report(task: Task, status: TaskStatus) -> TaskStatus | None:
     """
     current = replace(task.status, applied_by=status.applied_by, applied_at=status.applied_at)
     if current.state is TaskState.SHUTDOWN:
-        if current.err == EXITED:
+        reason = reason_of(current)
+        if reason is TaskReason.EXITED_UNATTENDED:
             return _with_outcome(current, status)
         # After a stop, a restarted agent finds the exit code that the stop signal caused.
-        if status.state is TaskState.FAILED or current.err == FINISHED:
+        if status.state is TaskState.FAILED or reason is TaskReason.FINISHED_UNATTENDED:
             return None
-    return status if status.state >= current.state and status != current else None
+    if status.state < current.state:
+        return None
+    is_unready = current.state < TaskState.RUNNING and current.healthy_at is None
+    has_become_healthy = is_unready and status.healthy_at is not None
+    return status if has_become_healthy or not has_same_facts(status, current) else None
+
+
+def has_same_facts(first: TaskStatus, second: TaskStatus) -> bool:
+    """Return whether two statuses are equal, apart from the form in which they are recorded.
+
+    Nodes repeat their reports to each new leader. Storing them again would change their times.
+    """
+    first = replace(first, healthy_at=None, reason=reason_of(first))
+    second = replace(second, healthy_at=None, reason=reason_of(second))
+    return first == second
+
+
+def as_stored(task: Task, status: TaskStatus, applied_by: str, now: int) -> TaskStatus:
+    """Return a task's new status with the times of the managers' clock, which reads ``now``.
+
+    A task keeps the time at which it first became healthy. A node's clock may be wrong, so only
+    the difference between its two times counts.
+    """
+    healthy_at = healthy_since(task)
+    if healthy_at is None and status.healthy_at is not None:
+        age = (status.timestamp or 0) - status.healthy_at
+        task_age = now - (task.meta.created_at or 0)
+        healthy_at = now - max(min(age, task_age), 0)
+    return replace(status, healthy_at=healthy_at, applied_by=applied_by, applied_at=now)
 
 
 def _with_outcome(current: TaskStatus, reported: TaskStatus) -> TaskStatus | None:
     """Return the status of an exited task that is shut down, if the report says how it ended."""
     if reported.state is TaskState.COMPLETE:
-        return replace(current, err=FINISHED)
+        return replace(current, err=FINISHED, reason=TaskReason.FINISHED_UNATTENDED)
     code = reported.container.exit_code if reported.container else 0
     if reported.state is TaskState.SHUTDOWN and code:
-        err = f"task: non-zero exit ({code})"
-        return replace(reported, state=TaskState.FAILED, message="started", err=err)
+        return replace(
+            reported,
+            state=TaskState.FAILED,
+            message="started",
+            err=f"task: non-zero exit ({code})",
+            reason=TaskReason.RUN_FAILED,
+        )
     return reported if reported.state is TaskState.FAILED else None
 
 
 def after_stop(task: Task) -> TaskStatus:
     """Return the status of a task whose keeper has confirmed that it no longer runs."""
-    err = EXITED if exited_without_daemon(task) else ""
-    return replace(_without_process(task), state=TaskState.SHUTDOWN, message="shutdown", err=err)
+    status = replace(_without_process(task), state=TaskState.SHUTDOWN, message="shutdown", err="")
+    return _with_exit(status) if exited_without_daemon(task) else status
 
 
 def after_exit(view: View, task: Task) -> TaskStatus:
@@ -62,8 +93,11 @@ def after_exit(view: View, task: Task) -> TaskStatus:
 
     The task keeps its state while it is worth waiting for the exit code.
     """
-    status = _without_process(task) if _awaits_exit_code(view, task) else after_stop(task)
-    return replace(status, err=EXITED)
+    return _with_exit(_without_process(task) if _awaits_exit_code(view, task) else after_stop(task))
+
+
+def _with_exit(status: TaskStatus) -> TaskStatus:
+    return replace(status, err=EXITED, reason=TaskReason.EXITED_UNATTENDED)
 
 
 def _awaits_exit_code(view: View, task: Task) -> bool:
@@ -85,4 +119,5 @@ def _awaits_exit_code(view: View, task: Task) -> bool:
 
 def _without_process(task: Task) -> TaskStatus:
     container = task.status.container
-    return replace(task.status, container=container and replace(container, pid=0))
+    stopped = container and replace(container, pid=0)
+    return replace(task.status, container=stopped, healthy_at=healthy_since(task))

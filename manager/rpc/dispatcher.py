@@ -142,6 +142,9 @@ def _status_untrusted(message: types_pb2.TaskStatus) -> TaskStatus:
     """
     message.message = message.message[:MAX_STATUS_TEXT]
     message.err = message.err[:MAX_STATUS_TEXT]
+    if message.reason not in types_pb2.TaskReason.values():
+        # The texts stand for a reason of a later release.
+        message.ClearField("reason")
     if message.ByteSize() > MAX_STATUS:
         raise InvalidArgumentError(f"a task status is larger than {MAX_STATUS} bytes")
     return codec.decode(TaskStatus, message)

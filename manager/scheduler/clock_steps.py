@@ -52,7 +52,8 @@ def _task_at(task: Task, now: int) -> Task:
     state = task.slot_state
     status = task.status
     if (status.applied_at or 0) > now + TOLERANCE:
-        task = replace(task, status=replace(status, applied_at=now))
+        healthy_at = status.healthy_at and min(status.healthy_at, now)
+        task = replace(task, status=replace(status, applied_at=now, healthy_at=healthy_at))
     if state is None:
         return task
     if max(state.start_at or 0, state.settled_at or 0, *state.restarted_at) <= now + TOLERANCE:

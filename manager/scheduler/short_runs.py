@@ -11,8 +11,8 @@ from typing import Final
 
 from manager.cluster.tasks import has_run, is_assigned
 from manager.scheduler.slots import Slot
-from swarm.compat_messages import was_unhealthy
-from swarm.model import Task, TaskState
+from swarm.compat_messages import reason_of
+from swarm.model import Task, TaskReason, TaskState
 from swarm.specs import UpdateConfig
 from swarm.util.durations import SECOND
 
@@ -57,4 +57,4 @@ def _gets_to_run(slot: Slot) -> bool:
 
 def _has_exited(task: Task) -> bool:
     is_rejected = task.status.state is TaskState.REJECTED
-    return has_run(task) and not (is_rejected or was_unhealthy(task.status))
+    return has_run(task) and not (is_rejected or reason_of(task.status) is TaskReason.UNHEALTHY)

@@ -10,6 +10,7 @@ PARSING = re.compile(
     rf"""{TEXT}\.(startswith|endswith|r?partition|r?split|r?find|removeprefix|removesuffix)\("""
     rf"""|["'A-Z] (not )?in [\w.]*{TEXT}(?![\w.])"""
     rf"""|{TEXT} [!=]= ["']"""
+    r"|\.err [!=]= [A-Z]"
 )
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
-from swarm.compat_messages import split_warnings, was_unhealthy
+from swarm.compat_messages import reason_of, split_warnings
 from swarm.contract import (
     PAUSED_LABEL,
     SCHEDULER_LABEL,
@@ -15,7 +15,7 @@ from swarm.contract import (
     TIMEOUT_LABEL,
 )
 from swarm.features import FEATURES_LABEL, Feature
-from swarm.model import JobStatus, Service, Task, TaskState, UpdateState
+from swarm.model import JobStatus, Service, Task, TaskReason, TaskState, UpdateState
 from swarm.reports.homes import status_of
 from swarm.reports.job_health import failure_of, is_scheduled, last_success
 from swarm.reports.rollout import OBSTACLES, RolloutPhase, RolloutReport, SlotPhase, WaitCause
@@ -176,8 +176,8 @@ def _judge_discovery(facts: ClusterFacts, service: Service) -> Iterator[Check]:
 def _misses_health_check(task: Task, now: int) -> bool:
     status = task.status
     if status.state is TaskState.STARTING:
-        return now - (status.timestamp or now) > SLOW_START
-    return was_unhealthy(status)
+        return status.healthy_at is None and now - (status.timestamp or now) > SLOW_START
+    return reason_of(status) is TaskReason.UNHEALTHY
 
 
 def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:

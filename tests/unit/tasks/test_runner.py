@@ -43,6 +43,7 @@ from swarm.model import (
     NetworkAttachment,
     PortConfig,
     Task,
+    TaskReason,
     TaskSpec,
     TaskState,
     TaskStatus,
@@ -50,7 +51,15 @@ from swarm.model import (
 from swarm.timing import DATAPLANE_TIMEOUT
 
 ID = workload_id("t1")
-FAST = TaskTiming(listen=0.05, poll=0.001, propagation=0.01, successor=0.01, drain=0.1, grace=0.2)
+FAST = TaskTiming(
+    listen=0.05,
+    health_report=3600,
+    poll=0.001,
+    propagation=0.01,
+    successor=0.01,
+    drain=0.1,
+    grace=0.2,
+)
 RAN = ["ACCEPTED", "PREPARING", "READY", "STARTING", "RUNNING"]
 
 
@@ -392,6 +401,30 @@ async def test_a_program_that_succeeds_without_listening_reports_its_run_time(
         world.runtime.end(ID, exit_code)
         await world.reached("FAILED" if exit_code else "COMPLETE")
     assert bool(world.session.log[-1].run_time) is is_timed
+
+
+async def test_a_task_that_is_slow_to_listen_reports_its_health_once(world, monkeypatch):
+    polls = Polls(world, monkeypatch, listen=3600, health_report=0)
+    async with world.start():
+        world.assign(task())
+        await until(lambda: polls.count > 3)
+        world.runtime.end(ID, 1)
+        await world.reached("FAILED")
+    started, healthy, failed = world.session.log[3:]
+    assert (started.state, started.healthy_at) == (TaskState.STARTING, None)
+    assert (healthy.state, healthy.message) == (TaskState.STARTING, "starting")
+    assert healthy.healthy_at is not None
+    assert failed.healthy_at is not None
+    assert (failed.reason, failed.message) == (TaskReason.RUN_FAILED, "started")
+
+
+async def test_a_task_that_listens_at_once_reports_its_health_with_running(world, monkeypatch):
+    Polls(world, monkeypatch, health_report=0).versions = {4}
+    async with world.start():
+        world.assign(task())
+        await world.reached("RUNNING")
+    assert [status.state.name for status in world.session.log] == RAN
+    assert world.session.log[-1].healthy_at is not None
 
 
 async def test_a_slow_server_does_not_replace_one_that_serves(world, monkeypatch):
