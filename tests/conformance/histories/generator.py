@@ -19,6 +19,8 @@ from conformance.histories.model import (
     Version,
 )
 
+MAX_REPLICAS = 6
+
 
 def generate(seed: int) -> History:
     """Return a history that begins and ends with a sound version."""
@@ -60,13 +62,22 @@ class _Generator:
 
     def steps(self) -> list[Step]:
         replicas = self._rng.choice([1, 2, 2]) if "replicated" in self.settings.mode else None
-        steps = [Step(Action.CREATE, self._sound(), replicas)]
+        first = self._sound()
         if self._program is Program.FINISHES:
-            steps += self._rng.choice([self._force, self._force, self._faulty_job])()
+            steps = self._rng.choice([self._force, self._faulty_job])()
         else:
             episodes = [self._faulty_release, self._outage, self._interruption, self._routine]
-            steps += self._rng.choices([*episodes, self._drain], [10, 3, 3, 2, 2])[0]()
-        return [*steps, Step(Action.RELEASE, self._sound())]
+            steps = self._rng.choices([*episodes, self._drain], [10, 3, 3, 2, 2])[0]()
+        if replicas and self._is_large():
+            replicas = self._rng.choice([3, 4, 5, MAX_REPLICAS, MAX_REPLICAS])
+        return [Step(Action.CREATE, first, replicas), *steps, Step(Action.RELEASE, self._sound())]
+
+    def _is_large(self) -> bool:
+        """Draw whether the service has enough slots to show how far a faulty release gets."""
+        if self.settings.port == "host":
+            return False  # each node has the port only once
+        share_of_small = 0.3 if self._program is Program.FINISHES else 0.7
+        return self._rng.random() > share_of_small
 
     def _sound(self) -> Version:
         return Version(next(self._numbers), self._program)
@@ -83,7 +94,8 @@ class _Generator:
         return [Step(Action.FORCE)]
 
     def _faulty_job(self) -> list[Step]:
-        fault = self._rng.choice([{"program": Program.CRASHES}, {"image": Image.ABSENT}])
+        crash, image = {"program": Program.CRASHES}, {"image": Image.ABSENT}
+        fault = self._rng.choice([crash, crash, image])
         return [Step(Action.RELEASE, replace(self._sound(), **fault))]
 
     def _faulty_release(self) -> list[Step]:
