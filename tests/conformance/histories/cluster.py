@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import tempfile
 import threading
@@ -18,9 +19,11 @@ from support.docker.mixed import engine_lab
 from conformance import swarms
 from conformance.api import REQUEST_TIMEOUT, get
 from conformance.histories.commands import INTERNAL_NETWORK, NETWORK, image_name
+from conformance.histories.exits import Exits
 from conformance.histories.model import Image, Task
 
 POLL_INTERVAL = 2
+PORTS = range(10000, 30000)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +44,7 @@ class Cluster:
     Attributes:
         api: the path of the manager's socket.
         folder: a temporary directory that containers can mount.
+        exits: when the tasks' containers have ended.
         is_interrupted: whether the run is ending.
     """
 
@@ -49,6 +53,8 @@ class Cluster:
         self.folder = folder
         self.is_interrupted = False
         self._engines = list(hosts.engines.values())
+        self.exits = Exits([str(engine.socket) for engine in self._engines])
+        self._ports = itertools.cycle(PORTS)
         self._roles = {node["ID"]: node["Spec"]["Role"] for node in get(self.api, "nodes")}
         self._lock = threading.Lock()
         self._polled_at = 0.0
@@ -57,6 +63,10 @@ class Cluster:
     def interrupt(self) -> None:
         """Make all histories end at their next poll."""
         self.is_interrupted = True
+
+    def allocate_port(self) -> int:
+        """Return a port to publish, which no other run has, not even one of the same history."""
+        return next(self._ports)
 
     def docker(self, *words: str) -> None:
         command = ["docker", "--host", f"unix://{self.api}", *words]
@@ -128,7 +138,10 @@ def start_clusters() -> Iterator[tuple[Cluster, Cluster]]:
             swarms.hosts_in(lab, ["m1", "w1"], docker=False) as ours,
             swarms.hosts_in(lab, ["d1", "d2"], docker=True) as docker,
         ):
-            yield _prepare(ours, Path(folder, "ours")), _prepare(docker, Path(folder, "docker"))
+            our_swarm = _prepare(ours, Path(folder, "ours"))
+            docker_swarm = _prepare(docker, Path(folder, "docker"))
+            with our_swarm.exits.follow(), docker_swarm.exits.follow():
+                yield our_swarm, docker_swarm
 
 
 def form(hosts: swarms.Hosts, folder: Path) -> Cluster:

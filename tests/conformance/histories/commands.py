@@ -8,6 +8,7 @@ from conformance.histories.model import CONSTRAINTS, Action, History, Image, Pro
 
 NETWORK, INTERNAL_NETWORK = "front", "back"
 _SCRIPT = """
+echo $VERSION >>/shared/starts
 case $PROGRAM in
   starts_slowly) sleep 4 ;;
   needs_database) [ -e /shared/database ] || exit 1 ;;
@@ -16,6 +17,7 @@ case $PROGRAM in
   crashes) exit 1 ;;
   unhealthy) exec httpd -f ;;
 esac
+: >/shared/serving/$TASK
 : >/healthy
 [ $PROGRAM = works ] && exec sleep 9999
 exec httpd -f
@@ -27,12 +29,16 @@ def image_name(image: Image, service: str = "") -> str:
     return f"localhost/{service if image is Image.LATE else image}"
 
 
-def arguments(history: History, step: Step, name: str, shared: Path) -> list[str]:
-    """Return the arguments for a step of the service ``name``, whose tasks mount ``shared``."""
+def arguments(history: History, step: Step, name: str, shared: Path, port: int) -> list[str]:
+    """Return the arguments for a step of the service ``name``, whose tasks mount ``shared``.
+
+    The service publishes ``port`` if its settings ask for one.
+    """
     update = ["update", "--quiet", "--no-resolve-image", name]
     match step.action:
         case Action.CREATE:
-            options = f"--quiet --no-resolve-image --name {name} {_settings(history)}"
+            options = f"--quiet --no-resolve-image --name {name} {_settings(history, port)}"
+            options += " --env TASK={{.Task.ID}}"
             options += f" --replicas {step.replicas}" if step.replicas else ""
             options += _version(history, step.version, suffix="")
             mount = f"--mount=type=bind,src={shared},dst=/shared"
@@ -55,7 +61,7 @@ def arguments(history: History, step: Step, name: str, shared: Path) -> list[str
     raise ValueError(f"{step.action} is not a command for a service")
 
 
-def _settings(history: History) -> str:
+def _settings(history: History, port: int) -> str:
     settings = history.settings
     options = (
         f"--mode {settings.mode} --stop-signal KILL --restart-condition {settings.restart}"
@@ -72,7 +78,6 @@ def _settings(history: History) -> str:
         # A task on an internal network has one interface fewer, so it is cheaper to start.
         options += f" --network {NETWORK if settings.port else INTERNAL_NETWORK}"
     if settings.port:
-        port = 10000 + history.seed % 20000
         options += f" --publish mode={settings.port},published={port},target=80"
     if settings.port != "ingress":
         options += " --endpoint-mode dnsrr"  # Docker's virtual addresses need IPVS

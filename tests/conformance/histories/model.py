@@ -53,6 +53,11 @@ class Version:
     image: Image = Image.EVERYWHERE
     constraint: str = ""
 
+    @property
+    def can_start(self) -> bool:
+        """Whether the version has a node, and its image is on all nodes from the beginning."""
+        return self.image is Image.EVERYWHERE and self.constraint != NO_NODE
+
 
 @dataclass(frozen=True)
 class Step:
@@ -98,6 +103,11 @@ class History:
         versions = [version for step in self.steps for version in (step.interrupts, step.version)]
         return {version.number: version for version in versions if version}
 
+    def is_sound(self, number: int) -> bool:
+        """Return whether a version can start, and has the same program as the first one."""
+        version = self.versions[number]
+        return version.can_start and version.program is self.versions[0].program
+
     @property
     def drains(self) -> bool:
         return any(step.action is Action.DRAIN for step in self.steps)
@@ -123,13 +133,17 @@ class Task:
 
 @dataclass(frozen=True, kw_only=True)
 class Observation:
-    """A service's settled state after a step."""
+    """A service's settled state after a step, and what has happened on the way to it."""
 
     version: int
     """The version in the service's spec."""
     replicas: int | None = None
     serving: list[int]
     """The version of each container that runs a working program, according to the engines."""
+    lowest: int = 0
+    """The lowest number of containers that served at any moment of the step."""
+    starts: list[int] = field(default_factory=list)
+    """The version of each program that started during the step."""
     runs: list[int] = field(default_factory=list)
     """The version of each program that reached its successful end during the step."""
     state: str = ""
@@ -138,9 +152,13 @@ class Observation:
     command: str = ""
     """Whether the command "succeeds", "fails", "hangs" or "is refused". Empty without a command."""
     is_settled: bool = True
+    seconds: float = 0
+    """The duration of the step."""
     tasks: list[Task] = field(default_factory=list)
     """The tasks that were alive at some time during the step, oldest first."""
+    breakdown: str = ""
+    """The error that has ended the run in this step. If there is one, nothing was observed."""
 
 
 Run = list[Observation]
-"""An observation for each step of a history."""
+"""An observation for each step of a history, up to the one in which it breaks off."""

@@ -6,16 +6,19 @@ import contextlib
 import itertools
 import logging
 import subprocess
-import threading
 import time
 import uuid
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPException
 
+from conformance.api import request
 from conformance.histories import commands
 from conformance.histories.archive import Archive
 from conformance.histories.client import Command
 from conformance.histories.cluster import REQUEST_TIMEOUT, Cluster
+from conformance.histories.drains import DrainGroup
+from conformance.histories.journal import Journal
 from conformance.histories.model import Action, History, Image, Observation, Run, Step, Version
 from conformance.histories.settling import Settling, is_over
 from swarm.errors import SwarmError
@@ -24,23 +27,34 @@ from swarmctl.lab.processes import wait_until
 STEP_TIMEOUT = 600
 """Seconds after which a service that keeps changing is observed as unsettled."""
 CONFLICT_RETRIES = 5
+BREAKDOWNS = (
+    OSError,
+    HTTPException,
+    KeyError,
+    ValueError,
+    RuntimeError,
+    SwarmError,
+    subprocess.SubprocessError,
+)
+"""The errors that a swarm can cause by a missing, refused or malformed answer."""
 
 log = logging.getLogger(__name__)
 
 
 def play_all(cluster: Cluster, histories: Sequence[History], jobs: int, archive: Archive) -> None:
-    """Play ``jobs`` histories at a time. One that cannot be played is logged and not saved."""
+    """Play ``jobs`` histories at a time, and store each run, even one that breaks off."""
 
-    def play(history: History, group: _DrainGroup | None = None) -> None:
+    def play(history: History, group: DrainGroup | None = None) -> None:
         try:
-            if not cluster.is_interrupted:
-                archive.add(history, _Player(cluster, history, group).play())
-                log.info("%s: seed %d has run", archive.folder.name, history.seed)
-        except (OSError, SwarmError, subprocess.SubprocessError, RuntimeError) as error:
-            log.warning("%s: seed %d broke off: %r", archive.folder.name, history.seed, error)
+            run = [] if cluster.is_interrupted else _Player(cluster, history, group).play()
         finally:
             if group:
-                group.abort()  # the others must not wait for this history
+                group.leave()
+        if cluster.is_interrupted:
+            return
+        archive.add(history, run)
+        result = f"broke off: {run[-1].breakdown}" if run[-1].breakdown else "has run"
+        log.info("%s: seed %d %s", archive.folder.name, history.seed, result)
 
     draining = [history for history in histories if history.drains]
     with ThreadPoolExecutor(jobs) as pool:
@@ -48,55 +62,54 @@ def play_all(cluster: Cluster, histories: Sequence[History], jobs: int, archive:
             list(pool.map(play, [history for history in histories if not history.drains]))
             for start in range(0, len(draining), jobs):
                 members = draining[start : start + jobs]
-                list(pool.map(play, members, itertools.repeat(_DrainGroup(cluster, len(members)))))
-                cluster.set_worker("active")  # in case the group was aborted
+                group = DrainGroup(cluster.set_worker, len(members))
+                list(pool.map(play, members, itertools.repeat(group)))
+                cluster.set_worker("active")  # in case all members have broken off
         except BaseException:
             cluster.interrupt()
             raise
 
 
-class _DrainGroup:
-    """Barriers for histories that drain the worker together, because that affects them all."""
-
-    def __init__(self, cluster: Cluster, size: int) -> None:
-        timeout = 3 * STEP_TIMEOUT
-        self.ready = threading.Barrier(size, timeout=timeout)
-        self.drain = threading.Barrier(size, lambda: cluster.set_worker("drain"), timeout)
-        self.activate = threading.Barrier(size, lambda: cluster.set_worker("active"), timeout)
-
-    def abort(self) -> None:
-        for barrier in (self.ready, self.drain, self.activate):
-            barrier.abort()
-
-
 class _Player:
-    def __init__(self, cluster: Cluster, history: History, group: _DrainGroup | None) -> None:
+    def __init__(self, cluster: Cluster, history: History, group: DrainGroup | None) -> None:
         self._cluster = cluster
         self._history = history
         self._group = group
         self._name = f"seed{history.seed}-{uuid.uuid4().hex[:6]}"
         self._folder = cluster.folder / self._name
+        self._port = cluster.allocate_port()
+        self._journal = Journal(self._folder, cluster.exits.times)
         self._past: set[str] = set()
         self._is_repaired = False
 
     def play(self) -> Run:
-        self._folder.mkdir()
+        """Take all steps, and remove the service. An error becomes the last observation."""
+        run: Run = []
         try:
-            return [self._take(step) for step in self._history.steps]
-        finally:
-            self._cluster.docker("service", "rm", self._name)
+            for step in self._history.steps:
+                run.append(self._take(step))
+            self._remove()
+        except BREAKDOWNS as error:
+            del run[len(self._history.steps) - 1 :]  # the removal is part of the last step
+            run.append(Observation(version=0, serving=[], breakdown=repr(error)))
+            with contextlib.suppress(*BREAKDOWNS):
+                self._remove()
+        return run
+
+    def _remove(self) -> None:
+        request(self._cluster.api, "DELETE", f"services/{self._name}")
 
     def _take(self, step: Step) -> Observation:
-        (self._folder / "runs").write_text("")
         if step.action is Action.DRAIN:
-            self._group.ready.wait()
+            self._group.meet()
+        self._journal.begin_step()
         if step.interrupts:
             self._begin_update(step.interrupts)
         match step.action:
             case Action.DRAIN:
-                self._group.drain.wait()
+                self._group.set_worker("drain")
             case Action.ACTIVATE:
-                self._group.activate.wait()
+                self._group.set_worker("active")
             case Action.REPAIR:
                 self._cluster.add_image(commands.image_name(Image.LATE, self._name))
                 (self._folder / "database").touch()
@@ -113,7 +126,7 @@ class _Player:
     @contextlib.contextmanager
     def _command(self, step: Step) -> Iterator[Command]:
         """Start a step's command, and wait until the manager has accepted or refused it."""
-        arguments = commands.arguments(self._history, step, self._name, self._folder)
+        arguments = commands.arguments(self._history, step, self._name, self._folder, self._port)
         for _ in range(CONFLICT_RETRIES):
             with contextlib.closing(Command(self._cluster.api, arguments, self._folder)) as command:
                 wait_until(
@@ -144,10 +157,13 @@ class _Player:
             version=status.version,
             replicas=status.replicas,
             serving=list(filter(settling.works, self._cluster.containers(self._name))),
-            runs=sorted(map(int, (self._folder / "runs").read_text().split())),
+            lowest=self._journal.lowest(),
+            starts=self._journal.starts(),
+            runs=self._journal.runs(),
             state=status.state,
             message=status.message,
             command=command.result if command else "",
             is_settled=is_settled,
+            seconds=round(self._journal.seconds(), 1),
             tasks=list(settling.tasks.values()),
         )
