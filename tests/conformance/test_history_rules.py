@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from math import inf
 
 import pytest
 
@@ -11,7 +13,9 @@ from conformance.histories import verdict
 from conformance.histories.archive import Archive
 from conformance.histories.cluster import Status
 from conformance.histories.comparison import ASPECTS, WITHOUT_TASK
-from conformance.histories.generator import generate
+from conformance.histories.drains import DrainGroup
+from conformance.histories.generator import MAX_REPLICAS, generate
+from conformance.histories.journal import lowest_overlap
 from conformance.histories.model import (
     NO_NODE,
     Action,
@@ -39,6 +43,21 @@ def history(program=Program.SERVES, mode="replicated", **fault):
 
 SOUND, JOB, NO_IMAGE = history(), history(Program.FINISHES), history(image=Image.ABSENT)
 CRASH = history(Program.NEEDS_DATABASE)
+PARTIAL = history(image=Image.MANAGER_ONLY)
+
+
+def release(program, first=Program.SERVES, **settings):
+    """Return a history whose second version has another program."""
+    steps = Step(Action.CREATE, Version(0, first), 2), Step(Action.RELEASE, Version(1, program))
+    return History(0, Settings(**settings), steps)
+
+
+def then(history, action, **fields):
+    return replace(history, steps=(*history.steps, Step(action, **fields)))
+
+
+BROKEN, BROKEN_ONCE = release(Program.CRASHES), release(Program.CRASHES, restart="none")
+BROKEN_JOB = release(Program.CRASHES, Program.FINISHES, restart="none")
 
 
 def seen(serving, state="completed", command="succeeds", **fields):
@@ -46,16 +65,41 @@ def seen(serving, state="completed", command="succeeds", **fields):
     return Observation(serving=serving, state=state, command=command, **fields)
 
 
-def judge(history, ours, *docker):
-    """Judge the last step of a history whose other steps had no difference."""
-    start = [seen([0, 0], version=0)] * (len(history.steps) - 1)
-    return verdict.judge(history, [*start, ours], [[*start, last] for last in docker])
+def paused(serving, **fields):
+    return seen(serving, "paused", "fails", **fields)
 
 
-def task(state, number=0, version=1, desired="running"):
+START = seen([0, 0], version=0)
+
+
+def runs_of(history, results, before=START):
+    """Return runs that differ only in their last step."""
+    return [[*[START] * (len(history.steps) - 2), before, last] for last in results]
+
+
+def judge_all(history, ours, docker, before=START):
+    first, *repetitions = runs_of(history, ours, before)
+    return verdict.judge(history, first, runs_of(history, docker, before), repetitions)
+
+
+def judge(history, ours, docker, before=START):
+    """Judge the last step of a history whose results are the same in all runs."""
+    return judge_all(history, [ours] * verdict.RUNS, [docker] * verdict.RUNS, before)
+
+
+def task(state, number=0, version=1, desired="running", slot=1):
     return Task(
-        id=str(number), slot="1", node="worker", version=version, state=state, desired=desired
+        id=str(number), slot=str(slot), node="worker", version=version, state=state, desired=desired
     )
+
+
+def crashes(count):
+    return [task("failed", number) for number in range(count)]
+
+
+def slots(*states):
+    """Return a new task for each of the first slots."""
+    return [task(state, slot, slot=slot) for slot, state in enumerate(states, 1)]
 
 
 @pytest.mark.parametrize(
@@ -80,11 +124,80 @@ def task(state, number=0, version=1, desired="running"):
         (NO_IMAGE, seen([]), seen([], command="fails"), "false success"),
         (NO_IMAGE, seen([], command="hangs"), seen([], command="fails"), "hangs"),
         (SOUND, seen([1, 1], is_settled=False), seen([1, 1]), "does not settle"),
+        (SOUND, seen([1, 1], lowest=0), seen([1, 1], lowest=1), "during the step"),
+        (SOUND, seen([1, 1], lowest=1), seen([1, 1], lowest=2), "during the step"),
+        (PARTIAL, paused([1, 1]), paused([0, 1]), "more slots"),
+        (
+            PARTIAL,
+            seen([1, 1], tasks=slots("rejected", "running")),
+            paused([0], tasks=slots("rejected")),
+            "more slots",
+        ),
+        (
+            BROKEN_JOB,
+            paused([], replicas=6, starts=[1] * 6, tasks=slots(*["failed"] * 6)),
+            paused([], replicas=6, starts=[1] * 2, tasks=slots("failed", "failed")),
+            "more slots",
+        ),
+        (
+            release(Program.CRASHES, failure_action="rollback"),
+            seen([0, 0], "rollback_completed", version=0, tasks=slots("failed", "failed")),
+            seen([0, 0], "rollback_completed", version=0, tasks=slots("failed")),
+            "more slots",
+        ),
+        (BROKEN_ONCE, paused([0], tasks=crashes(80)), paused([0], tasks=crashes(1)), "too often"),
+        (BROKEN_ONCE, paused([], starts=[1] * 3), paused([], starts=[1]), "starts too often"),
+        (BROKEN_ONCE, paused([], starts=[1] * 80), paused([], starts=[1] * 9), "starts too often"),
+        (
+            release(Program.CRASHES, max_attempts=1),
+            paused([], starts=[1] * 5, seconds=60),
+            paused([], starts=[1] * 4, seconds=60),
+            "starts too often",
+        ),
+        (
+            BROKEN,
+            paused([], starts=[1] * 30, seconds=20),
+            paused([], starts=[1] * 8, seconds=20),
+            "starts too often",
+        ),
+        (SOUND, seen([1, 1], starts=[1] * 3), seen([1, 1], starts=[1, 1]), "starts too often"),
     ],
 )
 def test_no_rule_can_accept_a_worse_result(monkeypatch, history, ours, docker, harm):
     monkeypatch.setattr(verdict, "RULES", [Rule("anything", set(ASPECTS), lambda _: True)])
     assert harm in judge(history, ours, docker).objections[1]
+
+
+def test_a_step_that_changes_nothing_must_start_nothing():
+    history, done = then(SOUND, Action.UNCHANGED), seen([1, 1])
+    assert "too often" in judge(history, seen([1, 1], starts=[1]), done, done).objections[2]
+
+
+@pytest.mark.parametrize(
+    ("history", "ours", "docker"),
+    [
+        (BROKEN, paused([], starts=[1] * 12, seconds=30), paused([], starts=[1] * 4, seconds=10)),
+        (
+            BROKEN_ONCE,
+            paused([], starts=[1] * 9, seconds=60),
+            paused([], starts=[1] * 3, seconds=20),
+        ),
+        (SOUND, seen([1, 1], lowest=2), seen([1, 1], lowest=0)),
+        (
+            PARTIAL,
+            paused([1], tasks=slots("running", "rejected")),
+            paused([1], tasks=slots("rejected")),
+        ),
+        (
+            PARTIAL,
+            paused([1], tasks=slots("rejected", "running")),
+            paused([1], tasks=slots("running", "rejected")),
+        ),
+    ],
+    ids=["longer step", "loop on both", "less downtime", "later failure", "other order"],
+)
+def test_a_different_course_need_not_be_worse(history, ours, docker):
+    assert judge(history, ours, docker) == verdict.Verdict()
 
 
 @pytest.mark.parametrize(
@@ -95,19 +208,61 @@ def test_a_difference_needs_a_rule(change):
     assert judge(SOUND, seen([1, 1], **change), seen([1, 1])).objections
 
 
+KEPT = paused([0, 0], message=OLD)
+ROLLED_BACK = seen([0, 0], "rollback_completed", version=0)
+GAINS = {
+    "old tasks keep serving": (NO_IMAGE, seen([0, 0], message=OLD), seen([]), START),
+    "a begun slot gets the new version": (PARTIAL, seen([1, 1]), seen([0, 0], message=OLD), START),
+    "no task is surplus": (SOUND, seen([1, 1]), seen([0, 1, 1]), START),
+    "a job runs in all slots": (JOB, seen([], runs=[1, 1]), seen([], runs=[1]), START),
+    "an update ends": (SOUND, seen([1, 1]), seen([0, 1], "updating", "hangs"), START),
+    "an update outlasts a drain": (
+        replace(SOUND, steps=(SOUND.steps[0], Step(Action.DRAIN, interrupts=SOUND.versions[1]))),
+        seen([1], command="", replicas=1),
+        replace(ROLLED_BACK, serving=[0], command="", replicas=1),
+        START,
+    ),
+    "a rollback ends": (
+        then(NO_IMAGE, Action.ROLLBACK),
+        ROLLED_BACK,
+        seen([0], "rollback_started", "hangs", version=0),
+        KEPT,
+    ),
+    "a repeated failure is reported": (
+        then(NO_IMAGE, Action.UNCHANGED),
+        KEPT,
+        seen([], "", "hangs"),
+        KEPT,
+    ),
+    "scaling hides no failure": (then(NO_IMAGE, Action.SCALE, replicas=2), KEPT, seen([]), KEPT),
+}
+"""A history, our result, Docker's, and the result of the previous step."""
+
+
+@pytest.mark.parametrize("name", GAINS)
+def test_a_plainly_better_result_needs_no_rule_but_the_reverse_fails(monkeypatch, name):
+    monkeypatch.setattr(verdict, "RULES", [])
+    history, ours, docker, before = GAINS[name]
+    assert judge(history, ours, docker, before) == verdict.Verdict(rules={verdict.BETTER})
+    assert judge(history, docker, ours, before).objections
+
+
+@pytest.mark.parametrize(
+    ("history", "ours", "docker"),
+    [
+        (PARTIAL, seen([1, 1]), paused([1, 1])),
+        (NO_IMAGE, KEPT, seen([0, 0], "updating", "hangs")),
+        (SOUND, seen([1, 1], "rollback_completed"), seen([1, 1], "updating")),
+        (then(SOUND, Action.ROLLBACK), seen([1, 1], "rollback_completed"), paused([], version=0)),
+    ],
+    ids=["failure ignored", "gives up", "wrong state", "rollback ignored"],
+)
+def test_a_result_that_only_looks_better_needs_a_rule(history, ours, docker):
+    (objection,) = judge(history, ours, docker).objections.values()
+    assert "no rule" in objection
+
+
 EXAMPLES = {
-    "A new version cannot start, or ends at once": (NO_IMAGE, seen([0, 0], message=OLD), seen([])),
-    "An image is missing on one node, or for a while": (
-        history(image=Image.MANAGER_ONLY),
-        seen([1, 1]),
-        seen([0, 0], message=OLD),
-    ),
-    "A `start-first` task is retried": (
-        replace(SOUND, settings=Settings(order="start-first")),
-        seen([1, 1]),
-        seen([0, 1, 1]),
-    ),
-    "A short job is started with an update": (JOB, seen([], runs=[1, 1]), seen([], runs=[1])),
     "No node suits a global service": (
         history(mode="global", constraint=NO_NODE),
         seen([], replicas=None, message=WITHOUT_TASK),
@@ -119,30 +274,10 @@ EXAMPLES = {
         seen([], "updating", "hangs", message="no suitable node"),
         seen([]),
     ),
-    "A service is scaled after a failed update": (
-        replace(NO_IMAGE, steps=(*NO_IMAGE.steps, Step(Action.SCALE, replicas=2))),
-        seen([0, 0], "paused", "fails", message=OLD),
-        seen([0, 0]),
-    ),
     "An update that ignores failures is repeated": (
         History(0, Settings(failure_action="continue"), (*NO_IMAGE.steps, Step(Action.UNCHANGED))),
         seen([0, 0], message=OLD),
         seen([0, 0], "", "hangs"),
-    ),
-    "A node is drained during an update": (
-        replace(SOUND, steps=(SOUND.steps[0], Step(Action.DRAIN, interrupts=SOUND.versions[1]))),
-        seen([1, 1]),
-        seen([0, 0], "rollback_completed", version=0),
-    ),
-    "A `start-first` update lacks host ports": (
-        replace(SOUND, settings=Settings(order="start-first", port="host")),
-        seen([1, 1]),
-        seen([0, 1], "updating", "hangs"),
-    ),
-    "A rollback has restored all replicas": (
-        SOUND,
-        seen([1, 1], "rollback_completed"),
-        seen([1, 1], "rollback_started"),
     ),
 }
 """A history, our result and Docker's, for each rule."""
@@ -159,8 +294,101 @@ def test_the_rules_are_exactly_the_documented_ones():
     assert [rule.name for rule in RULES] == outcomes.documented("Results of updates")
 
 
-def test_any_of_dockers_runs_may_match():
-    assert judge(SOUND, seen([1]), seen([1, 1]), seen([1])) == verdict.Verdict()
+DOWN, HALF, UP = paused([]), paused([0], message=ONE_OLD), KEPT
+
+
+@pytest.mark.parametrize(
+    ("ours", "docker"),
+    [
+        ([DOWN], [HALF] * 29 + [DOWN]),
+        ([DOWN] * 5, [HALF] * 29 + [DOWN]),
+        ([DOWN] * 5, [HALF] * 4 + [DOWN]),
+        ([HALF] + [DOWN] * 4, [HALF] * 5),
+        ([DOWN] * 5, [UP] + [HALF] * 4),
+        ([DOWN] * 6 + [HALF] * 4, [HALF] * 10),
+        ([DOWN, HALF], [HALF, HALF]),
+    ],
+)
+def test_an_outage_fails_if_chance_does_not_explain_its_frequency(ours, docker):
+    assert "fewer tasks serve" in judge_all(BROKEN, ours, docker).objections[1]
+
+
+def test_different_faults_add_up():
+    ours = [seen([1]), seen([1]), seen([1, 1, 1]), seen([1, 1], "paused"), seen([1, 1])]
+    assert "4 of 5 runs" in judge_all(SOUND, ours, [seen([1, 1])] * 5).objections[1]
+
+
+@pytest.mark.parametrize(("ours", "docker"), [(1, 0), (3, 0), (4, 1), (5, 2)])
+def test_a_small_lead_passes_with_a_doubt(ours, docker):
+    sides = ([DOWN] * outages + [HALF] * (5 - outages) for outages in (ours, docker))
+    result = judge_all(BROKEN, *sides)
+    assert not result.objections
+    assert f"in {ours} of 5 runs; on Docker, in {docker} of 5" in result.doubts[1]
+
+
+def test_equal_frequencies_leave_no_doubt():
+    results = [DOWN, HALF, UP, HALF, DOWN]
+    assert judge_all(BROKEN, results, results[::-1]) == verdict.Verdict()
+
+
+def test_a_run_that_does_not_settle_is_no_reference():
+    unsettled = replace(DOWN, is_settled=False)
+    assert judge_all(BROKEN, [DOWN], [unsettled]).objections
+    assert judge_all(BROKEN, [DOWN] * 5, [unsettled] * 5 + [HALF] * 5).objections
+
+
+BROKEN_OFF = Observation(version=0, serving=[], breakdown="TimeoutError()")
+
+
+@pytest.mark.parametrize("defect", [BROKEN_OFF, replace(HALF, is_settled=False)])
+def test_one_defective_run_of_ours_fails(defect):
+    assert judge_all(BROKEN, [HALF] * 4 + [defect], [HALF] * 4 + [defect]).objections
+
+
+@pytest.mark.parametrize(
+    ("ours", "docker", "missing"),
+    [
+        ([], [], (1, 1)),
+        ([HALF], [HALF], (0, 0)),
+        ([HALF], [DOWN], (0, 0)),
+        ([DOWN], [HALF], (4, 4)),
+        ([DOWN], [HALF] * 4 + [DOWN], (4, 0)),
+        ([DOWN] * 5, [HALF] * 4 + [BROKEN_OFF], (0, 1)),
+        ([DOWN] * 5, [HALF] * 5, (0, 0)),
+        ([HALF], [BROKEN_OFF], (0, 1)),
+        ([BROKEN_OFF], [HALF], (0, 0)),
+    ],
+)
+def test_both_swarms_repeat_only_a_history_that_differs(ours, docker, missing):
+    assert verdict.missing_runs(BROKEN, runs_of(BROKEN, ours), runs_of(BROKEN, docker)) == missing
+
+
+@pytest.mark.parametrize(
+    ("periods", "lowest"),
+    [
+        ([], 0),
+        ([(0, 20), (19.9, inf)], 1),
+        ([(0, 20), (20.1, inf)], 0),
+        ([(0, 5), (6, inf)], 1),
+        ([(0, 20), (0, 30), (21, inf), (31, inf)], 1),
+    ],
+)
+def test_the_shortest_gap_during_a_step_counts(periods, lowest):
+    assert lowest_overlap(periods, since=10) == lowest
+
+
+def test_a_drain_takes_place_once_although_a_member_has_left():
+    changes = []
+    group = DrainGroup(changes.append, 3)
+
+    def play():
+        group.set_worker("drain")
+        group.set_worker("active")
+
+    with ThreadPoolExecutor() as pool:
+        for member in [pool.submit(work) for work in (play, play, group.leave)]:
+            member.result()
+    assert changes == ["drain", "active"]
 
 
 def test_the_default_seeds_draw_everything():
@@ -172,6 +400,12 @@ def test_the_default_seeds_draw_everything():
     assert {version.image for version in versions} == set(Image)
     interrupting = {step.action for step in steps if step.interrupts}
     assert interrupting >= {Action.RELEASE, Action.SCALE, Action.ROLLBACK, Action.DRAIN}
+
+
+def test_the_first_hundred_seeds_give_faulty_releases_to_large_services():
+    large = [h for h in map(generate, range(100)) if h.steps[0].replicas == MAX_REPLICAS]
+    faulty = [h for h in large if not all(map(h.is_sound, h.versions))]
+    assert {h.versions[0].program is Program.FINISHES for h in faulty} == {False, True}
 
 
 def test_a_stored_run_is_reused_only_for_the_same_history(tmp_path):

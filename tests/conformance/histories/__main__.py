@@ -6,9 +6,8 @@ import argparse
 import contextlib
 import logging
 import sys
-from collections import Counter
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 
 from support.lab.releases import PROJECT
 
@@ -23,46 +22,53 @@ from conformance.histories.options import (
     programs_under_test,
 )
 from conformance.histories.player import play_all
-from conformance.histories.verdict import describe, judge, summarize
+from conformance.histories.report import describe
+from conformance.histories.verdict import RUNS, judge, missing_runs, summarize
 
-FOLDER = PROJECT / "build/histories"
+FOLDER = PROJECT / "build/service-histories"
+ROUNDS = 4
+"""Rounds of play: the first runs, the repetitions, and substitutes for Docker's unusable runs."""
 
 
 def _parse_arguments() -> argparse.Namespace:
     parser = create_parser(__doc__, seeds=300)
     add = parser.add_argument
-    add("--jobs", type=int, default=10, help="histories that run at once on each swarm")
-    add("--tries", type=int, default=30, help="runs on Docker for a history that keeps differing")
-    return parser.parse_args()
+    add("--jobs", type=int, default=14, help="histories that run at once on each swarm")
+    add("--runs", type=int, default=RUNS, help="runs on each swarm for a history that differs")
+    options = parser.parse_args()
+    if options.runs < RUNS:
+        parser.error(f"--runs must be at least {RUNS}")
+    return options
+
+
+def _next_round(
+    histories: Sequence[History], ours: Archive, docker: Archive, runs: int
+) -> tuple[list[History], list[History]]:
+    """Return the histories to play on Overswarm and on Docker, once for each missing run."""
+    for_us, for_docker = [], []
+    for history in histories:
+        on_ours, on_docker = missing_runs(history, ours.runs(history), docker.runs(history), runs)
+        for_us += [history] * on_ours
+        for_docker += [history] * on_docker
+    return for_us, for_docker
 
 
 def _play(
     histories: Sequence[History], ours: Archive, docker: Archive, options: argparse.Namespace
 ) -> None:
-    """Play each history once on Overswarm, and on Docker until it passes or has no tries left."""
-    tries: Counter[History] = Counter({history: len(docker.runs(history)) for history in histories})
-
-    def needs_docker(history: History) -> bool:
-        if tries[history] >= options.tries:
-            return False
-        runs, references = ours.runs(history), docker.runs(history)
-        return not references or bool(runs and judge(history, runs[0], references).objections)
-
-    new = [history for history in histories if not ours.runs(history)]
-    if not new and not any(map(needs_docker, histories)):
+    """Play each history once on both swarms, and then repeat those that differ."""
+    if not any(_next_round(histories, ours, docker, options.runs)):
         return
     with contextlib.ExitStack() as stack:
         stack.enter_context(programs_under_test(options.commit))
         our_swarm, docker_swarm = stack.enter_context(start_clusters())
         pool = stack.enter_context(ThreadPoolExecutor())
         stack.callback(our_swarm.interrupt)
-        playing = pool.submit(play_all, our_swarm, new, options.jobs, ours)
-        while not playing.done() or any(map(needs_docker, histories)):
-            wait([playing], timeout=10)
-            batch = list(filter(needs_docker, histories))
-            tries.update(batch)
-            play_all(docker_swarm, batch, options.jobs, docker)
-        playing.result()
+        for _ in range(ROUNDS):
+            for_us, for_docker = _next_round(histories, ours, docker, options.runs)
+            playing = pool.submit(play_all, our_swarm, for_us, options.jobs, ours)
+            play_all(docker_swarm, for_docker, options.jobs, docker)
+            playing.result()
 
 
 def _report(histories: Sequence[History], ours: Archive, docker: Archive, *, verbose: bool) -> bool:
@@ -71,10 +77,11 @@ def _report(histories: Sequence[History], ours: Archive, docker: Archive, *, ver
     for history in histories:
         runs, references = ours.runs(history), docker.runs(history)
         if runs and references:
-            verdict = judge(history, runs[0], references)
+            first, *repetitions = runs
+            verdict = judge(history, first, references, repetitions)
             verdicts.append(verdict)
-            if verdict.objections or verbose:
-                print(describe(history, runs[0], references, verdict), end="\n\n")
+            if verdict.objections or verdict.doubts or verbose:
+                print(describe(history, runs, references, verdict), end="\n\n")
     summary, have_passed = summarize(verdicts, len(histories))
     print(summary)
     return have_passed
@@ -82,7 +89,7 @@ def _report(histories: Sequence[History], ours: Archive, docker: Archive, *, ver
 
 def main() -> int:
     options = _parse_arguments()
-    logging.basicConfig(format="%(message)s", level=logging.INFO)
+    logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%X", level=logging.INFO)
     histories = list(map(generate, chosen_seeds(options)))
     ours = Archive(FOLDER / product_digest(options.commit))
     docker = Archive(FOLDER / "docker")

@@ -1,14 +1,28 @@
-"""Judges a run of Overswarm against Docker's runs of the same history."""
+"""Judges the runs of Overswarm against Docker's runs of the same history."""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 
 from conformance.histories.comparison import Comparison
-from conformance.histories.model import History, Observation, Run, Step, Version
+from conformance.histories.gains import gains
+from conformance.histories.harms import harms
+from conformance.histories.model import History, Run
 from conformance.histories.rules import RULES
+
+RUNS = 5
+"""Runs on each swarm that are needed to put a difference down to chance."""
+MARGIN = 1.75
+"""The lead that chance does not explain, in runs, divided by the square root of their number.
+
+With n runs on each side, the standard deviation of a lead is at most the root of n / 2. So this
+is 2.5 standard deviations: four of five runs, or six of ten.
+"""
+BETTER = "(plainly better)"
+"""Stands for a rule's name where a difference needs none."""
 
 
 @dataclass
@@ -17,29 +31,126 @@ class Verdict:
     """The names of the rules that have accepted a difference."""
     objections: dict[int, str] = field(default_factory=dict)
     """What is unacceptable, by the index of the step."""
+    doubts: dict[int, str] = field(default_factory=dict)
+    """What we did more often than Docker, but within chance, by the index of the step."""
 
 
-def judge(history: History, run: Run, references: Sequence[Run]) -> Verdict:
-    """Return the verdict against the most similar of Docker's runs, which vary by chance."""
-    verdicts = [_judge_pair(history, run, reference) for reference in references]
-    return min(verdicts, key=lambda verdict: (len(verdict.objections), len(verdict.rules)))
+@dataclass(frozen=True)
+class _Finding:
+    """An unacceptable result, and in how many of each swarm's runs it has occurred."""
+
+    text: str
+    ours: int
+    our_runs: int
+    docker: int
+    docker_runs: int
+
+    @property
+    def lead(self) -> float:
+        """How much larger the share of our runs is."""
+        return self.ours / self.our_runs - self.docker / self.docker_runs
+
+    @property
+    def is_chance(self) -> bool:
+        runs = min(self.our_runs, self.docker_runs)
+        return runs >= RUNS and self.lead < MARGIN / math.sqrt(runs)
+
+    def __str__(self) -> str:
+        return (
+            f"{self.text} (in {self.ours} of {self.our_runs} runs;"
+            f" on Docker, in {self.docker} of {self.docker_runs})"
+        )
 
 
-def _judge_pair(history: History, run: Run, reference: Run) -> Verdict:
+def judge(
+    history: History, run: Run, references: Sequence[Run], repetitions: Sequence[Run] = ()
+) -> Verdict:
+    """Return the verdict on our first run and its repetitions, given Docker's runs."""
+    runs = [run, *repetitions]
+    if defects := dict(_defects(runs)):
+        return Verdict(objections=defects)
+    references = list(filter(_is_usable, references))
+    if not references:
+        return Verdict(objections={0: "each run on Docker breaks off or does not settle"})
     verdict = Verdict()
-    for index, (step, ours, docker) in enumerate(zip(history.steps, run, reference, strict=True)):
-        case = Comparison(history, step, ours, docker)
-        if harm := case.harm():
-            verdict.objections[index] = f"worse: {harm}"
-            continue
-        unexplained = case.differences
-        for rule in RULES:
-            if unexplained & rule.aspects and rule.applies(case):
-                unexplained -= rule.aspects
-                verdict.rules.add(rule.name)
-        if unexplained:
-            verdict.objections[index] = f"no rule for: {', '.join(sorted(unexplained))}"
+    for index in range(len(history.steps)):
+        ours, docker = ([run[: index + 1] for run in side] for side in (runs, references))
+        _judge_step(history, ours, docker, verdict)
     return verdict
+
+
+def missing_runs(
+    history: History, runs: Sequence[Run], references: Sequence[Run], wanted: int = RUNS
+) -> tuple[int, int]:
+    """Return how many more runs the verdict needs on Overswarm and on Docker."""
+    usable = list(filter(_is_usable, references))
+    if any(_defects(runs)):
+        return 0, 0
+    if not runs or not usable:
+        return int(not runs), int(not usable)
+    verdict = judge(history, runs[0], usable, runs[1:])
+    if not verdict.objections and not verdict.doubts:
+        return 0, 0
+    return max(wanted - len(runs), 0), max(wanted - len(usable), 0)
+
+
+def _defects(runs: Sequence[Run]) -> Iterator[tuple[int, str]]:
+    """Yield the steps that fail even if they occur only once, whatever Docker does."""
+    for run in runs:
+        for index, seen in enumerate(run):
+            if seen.breakdown:
+                yield index, f"the run breaks off: {seen.breakdown}"
+            elif not seen.is_settled:
+                yield index, "the service does not settle"
+
+
+def _is_usable(reference: Run) -> bool:
+    return not any(_defects([reference]))
+
+
+def _judge_step(history: History, ours: list[Run], docker: list[Run], verdict: Verdict) -> None:
+    """Add the verdict on the last step of these runs."""
+    findings = list(_harms_by_frequency(history, ours, docker))
+    unmatched = []
+    for run in ours:
+        pairs = [_judge_pair(Comparison(history, run, reference)) for reference in docker]
+        objection, rules = min(pairs, key=lambda pair: (bool(pair[0]), len(pair[1])))
+        if objection:
+            unmatched.append(objection)
+        else:
+            verdict.rules |= rules
+    if unmatched:
+        text = "; ".join(sorted(set(unmatched)))
+        findings.append(_Finding(text, len(unmatched), len(ours), 0, len(docker)))
+    worst = max(findings, key=lambda finding: finding.lead, default=None)
+    if worst and worst.lead > 0:
+        found = verdict.doubts if worst.is_chance else verdict.objections
+        found[len(ours[0]) - 1] = str(worst)
+
+
+def _harms_by_frequency(history: History, ours: list[Run], docker: list[Run]) -> Iterator[_Finding]:
+    """Count the runs of both swarms that are worse than each of Docker's runs in turn."""
+
+    def count(runs: list[Run], reference: Run) -> Counter[str]:
+        return Counter(harm for run in runs for harm in harms(Comparison(history, run, reference)))
+
+    for reference in docker:
+        on_docker = count(docker, reference)
+        for harm, times in count(ours, reference).items():
+            yield _Finding(f"worse: {harm}", times, len(ours), on_docker[harm], len(docker))
+
+
+def _judge_pair(case: Comparison) -> tuple[str, set[str]]:
+    """Return the objection to a result, if any, and the rules that accept its differences."""
+    if found := harms(case):
+        return f"worse: {found[0]}", set()
+    unexplained = case.differences - gains(case)
+    names = {BETTER} if unexplained != case.differences else set()
+    for rule in RULES:
+        if unexplained & rule.aspects and rule.applies(case):
+            unexplained -= rule.aspects
+            names.add(rule.name)
+    return f"no rule for: {', '.join(sorted(unexplained))}" if unexplained else "", names
 
 
 def summarize(verdicts: Sequence[Verdict], histories: int) -> tuple[str, bool]:
@@ -54,39 +165,6 @@ def summarize(verdicts: Sequence[Verdict], histories: int) -> tuple[str, bool]:
     }
     totals = ", ".join(f"{count} {result}" for result, count in results.items() if count)
     lines.append(f"Of {histories} histories, {totals}.")
+    if doubtful := sum(bool(verdict.doubts) for verdict in passed):
+        lines.append(f"Of those that pass, {doubtful} had a result that was put down to chance.")
     return "\n".join(lines), len(passed) == histories
-
-
-def describe(history: History, run: Run, references: Sequence[Run], verdict: Verdict) -> str:
-    """Return a history with each step's results, and the objections to them."""
-    settings = " ".join(f"{name}={value}" for name, value in asdict(history.settings).items())
-    lines = [f"seed {history.seed}: {settings}"]
-    for index, step in enumerate(history.steps):
-        lines += [f"  {_step(step)}", f"    Overswarm: {_observation(run[index])}"]
-        lines += sorted({f"    Docker:    {_observation(other[index])}" for other in references})
-        if index in verdict.objections:
-            lines.append(f"    ! {verdict.objections[index]}")
-    return "\n".join([*lines, *(f"  rule: {name}" for name in sorted(verdict.rules))])
-
-
-def _version(version: Version) -> str:
-    details = [version.program, f"image {version.image}", version.constraint]
-    return f"version {version.number} ({', '.join(filter(None, details))})"
-
-
-def _step(step: Step) -> str:
-    words = [str(step.action)]
-    if step.version:
-        words.append(_version(step.version))
-    if step.replicas is not None:
-        words.append(f"replicas={step.replicas}")
-    if step.interrupts:
-        words.append(f"during the update to {_version(step.interrupts)}")
-    return " ".join(words)
-
-
-def _observation(seen: Observation) -> str:
-    return (
-        f"spec {seen.version}, serving {seen.serving}, runs {seen.runs},"
-        f" update {seen.state or '-'}, command {seen.command or '-'}"
-    )
