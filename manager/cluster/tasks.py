@@ -127,6 +127,11 @@ def is_active(task: Task) -> bool:
     return task.desired_state <= TaskState.RUNNING
 
 
+def is_started(task: Task) -> bool:
+    """Return whether a task's node was told to run it, and has not reported its end."""
+    return task.desired_state is TaskState.RUNNING and is_live(task)
+
+
 def is_on_down_node(view: View, task: Task) -> bool:
     """Return whether a task's node is down, so that the task's status may be out of date."""
     node = view.nodes.get(task.node_id)

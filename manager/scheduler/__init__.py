@@ -7,8 +7,10 @@ external schedulers, which use the gRPC API (``manager.rpc.scheduler``).
 Start with ``scheduler``, then read ``planner``.
 
 - ``scheduler``: the main loop, and the only module with I/O.
-- ``planner``: decides which slots a service has and how each one changes.
-- ``plan``, ``slots``: the planner's data structures.
+- ``planner``: runs the steps of a plan, which are ``replicas`` (which slots a service has),
+  ``upkeep`` (restarts and moves), ``handover``, ``rolling`` (updates) and ``starts``.
+- ``residency``: decides whether a task may stay on its node.
+- ``context``, ``plan``, ``slots``: the planner's data structures.
 - ``executor``: applies plans in store transactions.
 - ``restarts``, ``updates``: restart policies and rolling updates.
 - ``short_runs``: the update rules for programs that finish.

@@ -16,15 +16,18 @@ from support.managers.scheduling.simulated_swarm import running_world
 from manager.cluster import file_versions, offload, schedules
 from manager.process import task_reaper
 from manager.scheduler import (
+    context,
     obstacles,
-    planner,
     report,
+    rolling,
     short_runs,
     slot_report,
     slots,
     updates,
+    upkeep,
 )
 from manager.scheduler.handover import Handover
+from manager.scheduler.residency import Residency
 from manager.scheduler.returns import Returns
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot
@@ -62,19 +65,19 @@ def test_the_rules_hold_while_the_store_changes_during_each_plan(monkeypatch):
     [
         (Starter, "_may_be_running", lambda *_: False, "a slot runs twice"),
         (updates, "update_config_of", without_parallelism, "parallelism|too many replicas"),
-        (planner._Planner, "_is_stranded", lambda *_: False, outages.GIVEN_UP),
+        (Residency, "is_stranded", lambda *_: False, outages.GIVEN_UP),
         (Handover, "_is_prepared", lambda *_: True, outages.UNPREPARED),
         (Update, "failure", lambda *_: None, "completed although a task has failed"),
         (Update, "completion", lambda *_: None, f"an update never ends|{waits.SILENT}"),
-        (planner, "after_restart", lambda _, state, now: state, "restart|too fast"),
-        (planner, "ended_unstarted", lambda _: False, "tasks are created too fast"),
+        (upkeep, "after_restart", lambda _, state, now: state, "restart|too fast"),
+        (upkeep, "ended_unstarted", lambda _: False, "tasks are created too fast"),
         (Slot, "stick", lambda self, home: setattr(self, "stored_home", home), "leaves its data"),
-        (planner, "must_stop_first", lambda _: False, "a volume has two writers"),
+        (context, "must_stop_first", lambda _: False, "a volume has two writers"),
         (obstacles, "why_wait", lambda *_: {}, "a volume has two writers"),
         (slots, "has_run", lambda task: bool(task.node_id), "a home has no data"),
         (Runs, "plan_end", lambda *_, **__: None, "a run is lost"),
         (schedules, "next_run", lambda _, after: after, "a run is early or repeated"),
-        (planner._Planner, "_may_linger", lambda *_: False, "a drain causes an outage"),
+        (Residency, "may_linger", lambda *_: False, "a drain causes an outage"),
         (file_versions, "unused", lambda _, ids: set(ids), "deleted while it is needed"),
         (task_reaper, "unused", lambda *_: set(), "old content is never deleted"),
     ],
@@ -93,8 +96,8 @@ def test_the_checks_find_a_bug(owner, name, bug, rule):
     ("owner", "name", "bug", "rule"),
     [
         (Returns, "observe", lambda _, node: node.meta.updated_at, "an update never ends"),
-        (planner, "awaited_node", lambda *_: None, f"{waits.SILENT}|{waits.UNTRUE}"),
-        (planner._Planner, "_is_postponed", lambda *_: False, waits.UNTRUE),
+        (rolling, "awaited_node", lambda *_: None, f"{waits.SILENT}|{waits.UNTRUE}"),
+        (rolling.Roller, "is_postponed", lambda *_: False, waits.UNTRUE),
     ],
 )
 def test_the_checks_find_a_wrong_wait(owner, name, bug, rule):
@@ -111,7 +114,7 @@ def test_the_checks_find_a_wrong_wait(owner, name, bug, rule):
     ("owner", "name", "bug", "rule"),
     [
         (Handover, "_is_prepared", prepared_unless_paused, versions.ABANDONED),
-        (planner, "find_old_version", lambda *_: None, versions.UNREPORTED),
+        (rolling, "find_old_version", lambda *_: None, versions.UNREPORTED),
         (updates, "postpones_failure", lambda *_: False, versions.SKIPPED),
         (short_runs, "_is_between_runs", lambda _: True, versions.SPREADS),
     ],
@@ -139,7 +142,7 @@ def giving_up_early(self, slot, planned=slot_report.SlotReporter.planned):
     [
         (slot_report.SlotReporter, "planned", giving_up_early, reports.NOT_FINAL),
         (slot_report, "delay_wait", shifted_delay(1), reports.EARLY),
-        (planner, "delay_wait", shifted_delay(-4), reports.LATE),
+        (upkeep, "delay_wait", shifted_delay(-4), reports.LATE),
         (report, "monitor_wait", lambda until: monitor_wait(until + SECOND), reports.EARLY),
         (report, "monitoring", lambda *_: None, reports.UNTRUE),
         (report, "most_important", lambda _: None, reports.SILENT),
@@ -166,7 +169,7 @@ def test_the_checks_find_a_task_that_is_never_evicted():
 
     exclude_node()
     with (
-        patch.object(planner._Planner, "_must_leave", lambda *_: False),
+        patch.object(Residency, "must_leave", lambda *_: False),
         pytest.raises(AssertionError, match="a task stays on an excluded node"),
     ):
         exclude_node()

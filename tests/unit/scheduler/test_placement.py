@@ -7,7 +7,8 @@ from support.managers.scheduling.queries import deploy, load, reasons, running, 
 from support.managers.scheduling.services import scaled
 
 from manager.cluster.services import remove_service
-from manager.scheduler.planner import MAX_NEW_SLOTS, plan_service
+from manager.scheduler.planner import plan_service
+from manager.scheduler.replicas import MAX_NEW_SLOTS
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.contract import AGENT_VERSION_LABEL, SCHEDULER_LABEL
 from swarm.model import (
@@ -214,7 +215,7 @@ def test_a_plan_for_a_huge_service_is_small(world):
 
 
 def test_a_large_service_is_placed_by_several_plans(world, monkeypatch):
-    monkeypatch.setattr("manager.scheduler.planner.MAX_NEW_SLOTS", 2)
+    monkeypatch.setattr("manager.scheduler.replicas.MAX_NEW_SLOTS", 2)
     deploy(world, world.spec("web", replicas=5))
     assert len(running(world)) == 5
     deploy(world, world.spec("gpus", replicas=9, gpus=1))

@@ -1,0 +1,83 @@
+"""The inputs that all steps of one plan share. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cached_property
+
+from manager.cluster.features import lacks
+from manager.cluster.homes import homes_of
+from manager.scheduler.nodes import (
+    NodeChooser,
+    runs_first_release,
+)
+from manager.scheduler.plan import ServicePlan
+from manager.scheduler.runs import Runs
+from manager.scheduler.slots import Slot, SlotKey
+from manager.scheduler.updates import Update
+from manager.store import View
+from swarm.features import Feature
+from swarm.model import (
+    Service,
+    Task,
+)
+from swarm.presence import Presence, presence_of
+from swarm.reports.writers import must_stop_first
+from swarm.settings.local_data import is_sticky
+
+
+class Context:
+    """A service and its cluster at one moment, and the plan that is being made for it.
+
+    Attributes:
+        start_first: a task does not wait for the earlier ones in its slot.
+        homes: the nodes that have the data of sticky slots, by slot number.
+    """
+
+    def __init__(self, view: View, service: Service, now: int, refused: Mapping[str, str]) -> None:
+        self.view = view
+        self.service = service
+        self.now = now
+        self.plan = ServicePlan()
+        self.update = Update(service, now)
+        self.runs = Runs(view, service, now, self.plan)
+        self.start_first = self.update.config.start_first and not must_stop_first(service.spec)
+        self.is_sticky = is_sticky(service.spec)
+        self.homes = homes_of(view, service.spec)
+        self._refused = refused
+
+    @cached_property
+    def chooser(self) -> NodeChooser:
+        """The chooser of nodes for the plan's new tasks."""
+        return NodeChooser(self.view, self.service, self.now, self._refused)
+
+    @cached_property
+    def has_old_manager(self) -> bool:
+        """Whether any manager runs Overswarm 0.1.
+
+        Compatibility with 0.1: as leader, it would never start a task that is waiting on its node.
+        """
+        return any(map(runs_first_release, self.view.nodes.managers()))
+
+    @cached_property
+    def can_hand_over(self) -> bool:
+        """Whether tasks may be kept until their replacements are prepared.
+
+        Compatibility with 0.4: as leader, it would start a pull-only task.
+        """
+        managers = self.view.nodes.managers()
+        return not any(lacks(node.description, Feature.HANDOVER) for node in managers)
+
+    @cached_property
+    def awaits_nodes(self) -> bool:
+        """Whether some nodes have not yet reconnected after a change of leader."""
+        return any(
+            presence_of(node) is Presence.AWAITED and node.description for node in self.view.nodes
+        )
+
+    def slot(self, key: SlotKey, tasks: list[Task]) -> Slot:
+        """Return the slot that has the given tasks."""
+        slot = Slot(self.view, self.service, key, tasks)
+        if self.is_sticky and (key.number or self.service.job_status is not None):
+            slot.stick(self.homes.get(key.number))
+        return slot

@@ -1,0 +1,119 @@
+"""Begins the update of outdated slots, and words the update's status. This module does no I/O."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from manager.cluster.tasks import (
+    is_active,
+)
+from manager.scheduler.absent_nodes import awaited_node, left_out
+from manager.scheduler.context import Context
+from manager.scheduler.handover import Handover
+from manager.scheduler.old_version import find_old_version
+from manager.scheduler.residency import Residency
+from manager.scheduler.slots import Slot, is_global
+from manager.scheduler.updates import Update
+from swarm.model import (
+    NodeAvailability,
+    TaskState,
+    UpdateStatus,
+)
+from swarm.presence import is_disconnected
+
+
+class Roller:
+    """Carries out the rolling update of one service."""
+
+    def __init__(self, context: Context, residency: Residency) -> None:
+        self._context = context
+        self._view = context.view
+        self._service = context.service
+        self._now = context.now
+        self._plan = context.plan
+        self._update = context.update
+        self._residency = residency
+
+    def roll(self, slots: list[Slot], handover: Handover) -> None:
+        """Update as many outdated slots as the parallelism allows, starting with idle ones."""
+        outdated = [slot for slot in slots if slot.is_outdated and self._may_update(slot)]
+        if not outdated:
+            return
+        outdated.sort(
+            key=lambda slot: (
+                slot.is_running,
+                not slot.state.vacated,
+                not self._residency.is_reachable(slot),
+            )
+        )
+        # Count the slots that an earlier update took down and whose nodes have not reconnected.
+        stalled = 0
+        for slot in slots:
+            is_under_way = slot.state.paced and slot.state.settled_at is None
+            if (
+                is_under_way
+                and slot.is_outdated
+                and slot.is_occupied
+                and not self._may_update(slot)
+            ):
+                stalled += 1
+        room = repair_room = self._update.room(slots, self._plan) - stalled
+        if not self._context.start_first:
+            # Slots that wait for a broken one must not keep it from being repaired.
+            not_waiting = [slot for slot in slots if slot.kept is None or slot.is_outdated]
+            repair_room = self._update.room(not_waiting, self._plan) - stalled
+        for updated, slot in enumerate(outdated):
+            is_serving = handover.is_serving(slot)
+            if updated >= (room if is_serving else repair_room):
+                break
+            if is_serving and not self._context.start_first and not handover.reserve(slot):
+                break
+            self._update_slot(slot)
+
+    def _update_slot(self, slot: Slot) -> None:
+        slot.kept = None
+        for task in slot.tasks:
+            if slot.kept is None and self._residency.may_keep(slot, slot.planned(task)):
+                slot.kept = task
+            elif is_active(task) or task.slot_state is not None:
+                slot.retire(task)
+        if slot.move_to and slot.head is not None:
+            slot.change(slot.head, slot_state=None)
+            slot.add_task(self._update.moved_state(slot.state, slot.head.id))
+        else:
+            slot.add_task(self._update.first_state(paced=True))
+
+    def _may_update(self, slot: Slot) -> bool:
+        if not slot.is_occupied and not self._update.is_active:
+            return False  # only an update restarts a slot that has finished
+        # The slot of a global service can be updated only while its node is reachable.
+        return not slot.key.node_id or self._residency.is_reachable(slot)
+
+    def update_status(self, handover: Handover) -> UpdateStatus | None:
+        """Return the update's new status if it has completed, or its message has changed."""
+        service = self._service
+        survey = self._plan.survey
+        awaited = awaited_node(self._view, survey.involved)
+        completed = None if awaited else self._update.completion(survey.involved, self._plan)
+        if completed is None:
+            survey.obstacle = awaited or handover.obstacle()
+        else:
+            ending = left_out(self._view, survey.slots)
+            if is_global(service) and not (ending or survey.wanted or survey.frozen):
+                ending = " without a task, because no available node meets the constraints"
+            message = completed.message + ending
+            service = replace(service, update_status=replace(completed, message=message))
+        survey.old_version = find_old_version(self._view, service, survey, self._now)
+        status = Update(service, self._now).explained(survey.obstacle, survey.old_version)
+        return None if status == self._service.update_status else status
+
+    def is_postponed(self, slot: Slot) -> bool:
+        """Return whether a frozen slot has a task that an update must count, and wait for.
+
+        As in Docker, an update leaves out the nodes that are paused.
+        """
+        node = self._view.nodes.require(slot.key.node_id)
+        is_paused = node.spec.availability is NodeAvailability.PAUSE
+        has_process = any(task.status.state is TaskState.RUNNING for task in slot.tasks)
+        is_involved = has_process or (slot.is_occupied and not slot.is_outdated)
+        return is_disconnected(node) and not is_paused and is_involved

@@ -1,0 +1,271 @@
+"""Replaces a slot's task when it has ended or must move. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from manager.cluster.tasks import (
+    ended_by_itself,
+    has_completed_job,
+    has_run,
+    is_active,
+    is_assigned,
+    is_current,
+    is_live,
+    is_started,
+)
+from manager.scheduler.context import Context
+from manager.scheduler.nodes import (
+    has_engine_outage,
+)
+from manager.scheduler.residency import Residency, shortage
+from manager.scheduler.restarts import (
+    after_backoff,
+    after_restart,
+    delay_start,
+    delay_wait,
+    ended_unstarted,
+)
+from manager.scheduler.slots import Slot
+from swarm.model import (
+    Node,
+    SlotState,
+    Task,
+    TaskState,
+)
+from swarm.specs import restart_policy_of
+from swarm.util.durations import SECOND
+
+RETURN_GRACE: Final = 30 * SECOND
+"""How long a returning node has to report that a task ended while it was down, in nanoseconds.
+
+Such a task is replaced like one on a lost node: its exit code is ignored, and no attempt is used.
+"""
+
+
+class Upkeep:
+    """Maintains the slots of one service, each on its own and regardless of an update's pace."""
+
+    def __init__(
+        self, context: Context, residency: Residency, returned_at: Callable[[Node], int]
+    ) -> None:
+        self._context = context
+        self._view = context.view
+        self._service = context.service
+        self._now = context.now
+        self._plan = context.plan
+        self._update = context.update
+        self._residency = residency
+        self._returned_at = returned_at
+
+    def reinstate(self, slot: Slot) -> None:
+        """Return to a kept task whose replacement has not started, and is no longer wanted.
+
+        Either the task's node is back, or a resumed update is going to make a new attempt.
+        """
+        head = slot.head
+        if head is None or is_started(head) or has_completed_job(head):
+            return
+        for task in slot.tasks:
+            if task is head or not is_active(task):
+                continue
+            was_lost = task.slot_state is not None and task.slot_state.vacated
+            is_back = was_lost and (
+                has_completed_job(task) or (is_live(task) and not self._residency.is_lost(task))
+            )
+            is_retried = self._update.must_retry(slot) and self._residency.is_serving(task)
+            if (is_back and task.id == slot.state.moved_task) or is_retried:
+                node = self._view.nodes.get(task.node_id)
+                slot.revert_to(task, is_outdated=not is_current(self._service, task, node))
+                return
+
+    def _end_return_grace(self, slot: Slot, head: Task) -> None:
+        """Trust a task's status again once its node has been back for long enough."""
+        node = self._view.nodes.get(head.node_id)
+        returned_at = 0 if node is None else self._returned_at(node)
+        if abs(self._now - returned_at) < RETURN_GRACE:  # the clock may have been set back
+            self._plan.wake(returned_at + RETURN_GRACE)
+        else:
+            slot.remember(vacated=False)
+
+    def maintain(self, slot: Slot, *, replaces: bool = True) -> None:
+        """Replace a slot's current task if it has ended or must move, and stop its predecessors."""
+        head = slot.head
+        if head is None:
+            if replaces:
+                slot.add_task(self._update.first_state(paced=False))
+            return
+        if len(slot.tasks) > 1:
+            self._retire_others(slot, head)
+        if slot.state.evicted_task:
+            self._explain_eviction(slot)
+        if has_completed_job(head):
+            if slot.state.vacated:
+                self._end_return_grace(slot, head)
+            return
+        if is_active(head) and head.status.state <= TaskState.RUNNING:
+            if not is_assigned(head):
+                if replaces and (slot.is_outdated or self._would_start_too_early(slot, head)):
+                    self._replace(slot, head, slot.state)
+                return
+            is_at_home = slot.home in {"", head.node_id}
+            if self._residency.must_leave(head):
+                slot.state = replace(slot.state, evicted_task=head.id)
+            elif is_at_home and not self._residency.is_lost(head):
+                if slot.state.vacated:
+                    self._end_return_grace(slot, head)
+                return
+        self._end_head(slot, head, replaces=replaces)
+
+    def _would_start_too_early(self, slot: Slot, head: Task) -> bool:
+        """Return whether a task must wait for a kept one, but was created under start-first."""
+        must_wait = slot.kept is not None and not self._context.start_first
+        return must_wait and head.desired_state is TaskState.RUNNING
+
+    def _end_head(self, slot: Slot, head: Task, *, replaces: bool) -> None:
+        """Replace a current task that has ended or must move, or leave its slot without one."""
+        state = self._successor(slot, head) if replaces else None
+        if state is not None:
+            self._restart(slot, head, state)
+            return
+        if replaces and self._update.revives(slot, head) and not self._residency.is_stranded(head):
+            self._replace(slot, head, SlotState())
+            return
+        is_updating = slot.state.update is not None and slot.state.settled_at is None
+        if replaces and is_updating:
+            slot.state = replace(slot.state, settled_at=self._now)  # no task will run here
+        elif slot.kept is None and self._residency.is_stranded(head):
+            slot.is_stranded = True
+            slot.remember(vacated=True)
+            return
+        if is_active(head) or head.slot_state is not None:
+            slot.change(head, desired_state=TaskState.SHUTDOWN, slot_state=slot.state)
+
+    def _successor(self, slot: Slot, head: Task) -> SlotState | None:
+        """Return the slot's state for its next task, or None if no restart is allowed."""
+        if ended_by_itself(head) and not slot.state.vacated:
+            if self._context.runs.gives_up(head, slot.state):
+                return None
+            state = after_restart(head, slot.state, self._now)
+            if (
+                state is None
+                and self._context.start_first
+                and self._update.keeps_trying(slot, head)
+            ):
+                return after_backoff(head, slot.state)
+            return state
+        policy = restart_policy_of(head.spec)
+        has_started = head.desired_state >= TaskState.RUNNING
+        if not policy.after_failure and has_started and not slot.is_outdated:
+            return None
+        if is_active(head) and head.status.state is TaskState.SHUTDOWN:  # its node stopped it
+            if has_engine_outage(self._view.nodes.get(head.node_id)):  # Treat it as down.
+                return slot.state
+            return replace(slot.state, start_at=delay_start(head, slot.state) + policy.delay)
+        return slot.state
+
+    def _restart(self, slot: Slot, head: Task, state: SlotState) -> None:
+        """Replace a slot's current task.
+
+        If it failed before starting, wait out the restart delay first.
+        """
+        retry_at = state.start_at or 0
+        if ended_unstarted(head) and retry_at > self._now:
+            slot.is_backing_off = True
+            slot.wait = delay_wait(retry_at)
+            self._plan.wake(retry_at, slot.key.number)
+        else:
+            self._replace(slot, head, state)
+
+    def _replace(self, slot: Slot, head: Task, state: SlotState) -> None:
+        """Replace a slot's current task now, regardless of the pace of a rolling update."""
+        # A rollback may return to a task that was kept, but that cannot stay.
+        may_be_running = self._residency.is_serving(head) or self._residency.is_stranded(head)
+        is_restored = self._update.is_active and _has_newer_head(slot, head)
+        if slot.is_outdated or (is_restored and may_be_running):
+            is_under_way = state.paced and state.settled_at is None
+            first = self._update.first_state(paced=is_under_way or not is_active(head))
+            state = replace(
+                first,
+                start_at=state.start_at,
+                evicted_task=state.evicted_task,
+                moved_task=state.moved_task,
+            )
+        elif is_restored:
+            # The kept task has just ended. The rollback is not complete until its successor runs.
+            state = replace(
+                state,
+                update=self._update.first_state(paced=False).update,
+                settled_at=None,
+                failed_task="",
+            )
+        if self._residency.is_serving(head) and self._residency.may_linger(head):
+            slot.change(head, slot_state=None)
+            state = replace(state, moved_task=head.id)
+        elif (
+            slot.kept is None
+            and self._residency.is_stranded(head)
+            and self._residency.may_keep(slot, head)
+        ):
+            slot.remember(vacated=True)
+            slot.kept = head
+            state = replace(state, moved_task=head.id)
+        else:
+            slot.retire(head)
+            if slot.kept is None and has_run(head):  # The task may be pruned from the history.
+                state = replace(state, moved_task=head.id)
+        slot.add_task(state)
+
+    def _retire_others(self, slot: Slot, head: Task) -> None:
+        """Stop all tasks of a slot except the current one, ``head``.
+
+        One task is kept until ``head`` can take over. With start-first, that is when ``head`` is
+        running. With stop-first, :class:`Handover` decides.
+        """
+        if self._context.start_first:
+            may_stay = not self._update.has_taken_over(head)
+        else:
+            may_stay = not is_started(head)
+        for task in slot.tasks:
+            if task is head or task.id in slot.changes or task.desired_state >= TaskState.REMOVE:
+                continue
+            if may_stay and slot.kept is None and self._residency.may_keep(slot, task):
+                slot.kept = task
+            elif (is_active(task) or task.slot_state is not None) and not has_completed_job(task):
+                slot.retire(task)
+
+    def finish_drain(self, slot: Slot) -> None:
+        """Stop a task on a drained node if no replacement is on its way."""
+        for task in slot.tasks:
+            if is_active(slot.planned(task)) and is_live(task) and self._residency.may_linger(task):
+                head = slot.head
+                has_node = slot.new.node_id if slot.new else head and is_assigned(head)
+                if not (slot.is_occupied and (has_node or self._context.awaits_nodes)):
+                    slot.retire(task)
+
+    def _explain_eviction(self, slot: Slot) -> None:
+        """Show an evicted task as rejected, as Docker does, but only once it has really stopped."""
+        task = self._view.tasks.get(slot.state.evicted_task)
+        if task is not None and is_live(task):
+            return
+        if task is not None and task.status.state is TaskState.SHUTDOWN:
+            node = self._view.nodes.get(task.node_id)
+            error = "assigned node no longer meets constraints"
+            if node is not None and (missing := shortage(node, task)):
+                error += f": it {missing}"
+            status = replace(
+                task.status,
+                state=TaskState.REJECTED,
+                message="task rejected by constraint enforcer",
+                err=error,
+            )
+            slot.change(task, status=status)
+        slot.remember(evicted_task="")
+
+
+def _has_newer_head(slot: Slot, head: Task) -> bool:
+    """Return whether a task that is newer than ``head`` has been the slot's current one."""
+    created_at = head.meta.created_at or 0
+    return any(task.slot_state and (task.meta.created_at or 0) > created_at for task in slot.tasks)
