@@ -13,7 +13,7 @@ Start with ``scheduler``, then read ``planner``.
 - ``context``, ``plan``, ``slots``: the planner's data structures.
 - ``executor``: applies plans in store transactions.
 - ``restarts``, ``updates``: restart policies and rolling updates.
-- ``short_runs``: the update rules for programs that finish.
+- ``phases``: how far a slot has come in an update, and what follows from that.
 - ``old_version``: detects that an earlier version keeps serving, and why.
 - ``handover``, ``deadlock``: decide when a task stops for its replacement.
 - ``absent_nodes``, ``returns``: the waits for nodes that are away or have just come back.

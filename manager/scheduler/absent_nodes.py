@@ -6,7 +6,9 @@ from collections.abc import Iterable
 
 from manager.cluster.nodes import engine_of
 from manager.cluster.tasks import is_active, is_pull_only, may_be_running, runtime_of
+from manager.scheduler.phases import Effect
 from manager.scheduler.slots import Slot
+from manager.scheduler.updates import Update
 from manager.store import View, name_of
 from swarm.contract import ENGINE_PROBLEM_LABEL
 from swarm.model import Node, Task, TaskState
@@ -14,7 +16,7 @@ from swarm.presence import is_down_with_keeper, meaning_of
 from swarm.reports.rollout import RolloutWait, WaitCause
 
 
-def awaited_node(view: View, slots: Iterable[Slot]) -> RolloutWait | None:
+def awaited_node(view: View, update: Update, slots: Iterable[Slot]) -> RolloutWait | None:
     """Return the wait for the first node that must act before an update can complete, but cannot.
 
     Its tasks still count as running, so the update is not complete while one of them is outdated,
@@ -26,7 +28,7 @@ def awaited_node(view: View, slots: Iterable[Slot]) -> RolloutWait | None:
                 continue
             node = view.nodes.require(task.node_id)
             problem = why_unable(node, task)
-            if problem and _needs_node(slot, slot.planned(task), node):
+            if problem and _needs_node(update, slot, slot.planned(task), node):
                 return node_wait(node, problem)
     return None
 
@@ -70,11 +72,10 @@ def why_unable(node: Node, task: Task) -> str:
     return engine_of(node.description).labels.get(ENGINE_PROBLEM_LABEL, "")
 
 
-def _needs_node(slot: Slot, task: Task, node: Node) -> bool:
+def _needs_node(update: Update, slot: Slot, task: Task, node: Node) -> bool:
     if slot.key.node_id and slot.is_outdated and is_active(task):
         return True  # the slot of a global service cannot move
     is_stopping = task.status.state is TaskState.RUNNING and not is_active(task)
     if is_stopping and not meaning_of(node).takes_orders:
         return True  # The task keeps running until its node returns.
-    is_unsettled = slot.state.update is not None and slot.state.settled_at is None
-    return is_unsettled and task.status.state < task.desired_state
+    return Effect.UNDER_WAY in update.effects(slot) and task.status.state < task.desired_state

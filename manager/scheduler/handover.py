@@ -22,6 +22,7 @@ from manager.scheduler.capacity import Capacity
 from manager.scheduler.deadlock import first_deadlocked
 from manager.scheduler.nodes import NodeChooser, has_lost_engine
 from manager.scheduler.obstacles import Obstacles
+from manager.scheduler.phases import Effect
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import Slot, SlotKey
 from manager.scheduler.updates import Update
@@ -68,7 +69,7 @@ class Handover:
                 continue
             if self.is_serving(slot):
                 # After a failed attempt, the slot has given up its turn in the update.
-                is_retry = slot.state.settled_at is not None
+                is_retry = self._update.has_had_turn(slot)
                 if is_retry and self._update.is_delaying(self._slots, plan):
                     continue
                 if not self.reserve(slot):
@@ -115,7 +116,7 @@ class Handover:
             if self._is_blocked and self._is_unavailable(slot):
                 return _pending_wait(slot, f"{name}, which is pending ({error}){self._advice()}")
         for slot in self._slots if self._is_blocked else ():
-            is_starting = slot.state.update is not None and slot.state.settled_at is None
+            is_starting = Effect.UNDER_WAY in self._update.effects(slot)
             if self._is_unavailable(slot) and not is_starting:
                 cause = "which is not running"
                 if self.is_serving(slot):
@@ -177,10 +178,8 @@ class Handover:
         if not slot.is_occupied:
             return slot.is_stranded  # otherwise, its restart policy has ended it for good
         error = _placement_error(slot)
-        if not error and self._update.has_failed_in(slot):
-            return False  # the failure action decides, or the user has resumed the update
-        if not error and self._update.has_succeeded_in(slot):
-            return False  # its program finishes, and is between two runs
+        if not error and Effect.MAY_BE_DOWN in self._update.effects(slot):
+            return False  # the failure action decides, or its program is between two runs
         needs_node = slot.new is not None or bool(error)
         if needs_node and not slot.state.paced and not _has_ever_run(slot):
             return False  # the service does not depend on it

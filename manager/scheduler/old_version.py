@@ -16,6 +16,7 @@ from manager.cluster.tasks import (
     may_be_running,
     status_time,
 )
+from manager.scheduler.phases import Effect
 from manager.scheduler.plan import Survey
 from manager.scheduler.slots import Slot
 from manager.scheduler.updates import Update
@@ -75,7 +76,7 @@ def _failure(service: Service, slots: Sequence[Slot], update: Update) -> str:
     failed = [
         slot
         for slot in slots
-        if (slot.kept is not None and slot.state.settled_at is not None)
+        if (slot.kept is not None and update.has_had_turn(slot))
         or (update.is_paused and not slot.is_outdated)
     ]
     ended: list[Task] = []
@@ -85,7 +86,7 @@ def _failure(service: Service, slots: Sequence[Slot], update: Update) -> str:
         )
     if ended:
         return _describe_end(max(ended, key=status_time))
-    has_failed = update.is_paused or any(map(update.has_failed_in, failed))
+    has_failed = update.is_paused or any(Effect.FAILURE in update.effects(slot) for slot in failed)
     return "a new task has failed" if has_failed else ""  # It has left the task history.
 
 

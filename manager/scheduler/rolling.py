@@ -4,21 +4,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from manager.cluster.tasks import (
-    is_active,
-)
+from manager.cluster.tasks import is_active
 from manager.scheduler.absent_nodes import awaited_node, left_out
 from manager.scheduler.context import Context
 from manager.scheduler.handover import Handover
 from manager.scheduler.old_version import find_old_version
+from manager.scheduler.phases import Phase
 from manager.scheduler.residency import Residency
 from manager.scheduler.slots import Slot, is_global
 from manager.scheduler.updates import Update
-from swarm.model import (
-    NodeAvailability,
-    TaskState,
-    UpdateStatus,
-)
+from swarm.model import NodeAvailability, TaskState, UpdateStatus
 from swarm.presence import is_disconnected
 
 
@@ -46,29 +41,24 @@ class Roller:
                 not self._residency.is_reachable(slot),
             )
         )
-        # Count the slots that an earlier update took down and whose nodes have not reconnected.
-        stalled = 0
-        for slot in slots:
-            is_under_way = slot.state.paced and slot.state.settled_at is None
-            if (
-                is_under_way
-                and slot.is_outdated
-                and slot.is_occupied
-                and not self._may_update(slot)
-            ):
-                stalled += 1
-        room = repair_room = self._update.room(slots, self._plan) - stalled
+        stalled = sum(map(self._is_stalled, slots))
+        room = self._update.room(slots, self._plan, is_serving=True) - stalled
         if not self._context.start_first:
             # Slots that wait for a broken one must not keep it from being repaired.
-            not_waiting = [slot for slot in slots if slot.kept is None or slot.is_outdated]
-            repair_room = self._update.room(not_waiting, self._plan) - stalled
+            slots = [slot for slot in slots if slot.kept is None or slot.is_outdated]
+        idle_room = self._update.room(slots, self._plan, is_serving=False) - stalled
         for updated, slot in enumerate(outdated):
             is_serving = handover.is_serving(slot)
-            if updated >= (room if is_serving else repair_room):
+            if updated >= (room if is_serving else idle_room):
                 break
             if is_serving and not self._context.start_first and not handover.reserve(slot):
                 break
             self._update_slot(slot)
+
+    def _is_stalled(self, slot: Slot) -> bool:
+        """Return whether an earlier update took a slot down, and its node has not reconnected."""
+        is_taken_down = slot.state.paced and self._update.phase(slot) is Phase.INTERRUPTED
+        return is_taken_down and slot.is_occupied and not self._may_update(slot)
 
     def _update_slot(self, slot: Slot) -> None:
         slot.kept = None
@@ -93,7 +83,7 @@ class Roller:
         """Return the update's new status if it has completed, or its message has changed."""
         service = self._service
         survey = self._plan.survey
-        awaited = awaited_node(self._view, survey.involved)
+        awaited = awaited_node(self._view, self._update, survey.involved)
         completed = None if awaited else self._update.completion(survey.involved, self._plan)
         if completed is None:
             survey.obstacle = awaited or handover.obstacle()

@@ -310,7 +310,10 @@ def _planning_inputs(item: StoreObject | None) -> object:
         case Task(status=status):
             preparing = TaskState.ASSIGNED <= status.state < TaskState.RUNNING
             is_prepared = status.state is item.desired_state is TaskState.READY
-            return item.node_id, item.desired_state, preparing or status.state, is_prepared
+            is_updated = item.slot_state is not None and item.slot_state.paced
+            frees_turn = is_updated and preparing and status.healthy_at is not None
+            progress = preparing or status.state, is_prepared, frees_turn
+            return item.node_id, item.desired_state, progress
         case Node():
             return item.spec, item.role, item.status, item.description
         case Service():

@@ -1,5 +1,10 @@
 """Paces rolling updates, and detects when they fail or complete. This module does no I/O.
 
+An update advances, fails and restarts tasks by Docker's rules and on Docker's facts: its periods
+begin when a task becomes healthy. The wait for a task to listen only delays the stop of a serving
+task, and the report that the update is complete. ``docs/reference/scheduler.md`` names the
+exceptions.
+
 An update is identified by its start time, and its progress is in the states of the slots. The
 service is written only when the status changes.
 
@@ -9,17 +14,24 @@ Source: SwarmKit ``manager/orchestrator/update``, also for the messages.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from manager.cluster.services import ACTIVE, PAUSED, UpdateKind
-from manager.cluster.tasks import ended_by_itself, is_current, status_time
+from manager.cluster.tasks import (
+    ended_by_itself,
+    healthy_since,
+    is_active,
+    is_assigned,
+    is_current,
+    status_time,
+)
+from manager.scheduler.phases import EFFECTS, MIN_RUN, Effect, Phase, has_succeeded, phase_of
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import has_finished
-from manager.scheduler.short_runs import has_outlasted, postpones_failure
 from manager.scheduler.slots import Slot
-from swarm.compat_messages import describe_old_version, split_obstacle
-from swarm.model import Service, SlotState, Task, TaskState, UpdateState, UpdateStatus
+from swarm.compat_messages import describe_old_version, reason_of, split_obstacle
+from swarm.model import Service, SlotState, Task, TaskReason, TaskState, UpdateState, UpdateStatus
 from swarm.reports.rollout import OldVersion, RolloutWait
 from swarm.settings import addressing
 from swarm.specs import container_of, update_config_of
@@ -46,9 +58,25 @@ class Update:
         self.is_active = self._status.state in ACTIVE
         self.is_paused = self._status.state in PAUSED
 
+    def phase(self, slot: Slot) -> Phase:
+        """Return how far a slot has come towards the current spec."""
+        return phase_of(self._service, slot, self.config.monitor)
+
+    def effects(self, slot: Slot) -> Effect:
+        """Return what follows from a slot's phase."""
+        return EFFECTS[self.phase(slot)]
+
+    def has_had_turn(self, slot: Slot) -> bool:
+        """Return whether an update has made its first attempt in a slot, successful or not."""
+        return slot.state.update is not None and Effect.UNDER_WAY not in self.effects(slot)
+
     def first_state(self, *, paced: bool) -> SlotState:
         """Return the state of a slot that gets its first task with the current spec."""
         return SlotState(update=self._id if paced or self.is_active else None, paced=paced)
+
+    def joined_state(self, state: SlotState, *, paced: bool) -> SlotState:
+        """Return the state of a slot whose next task this update must wait for."""
+        return replace(state, update=self._id, paced=paced, settled_at=None, failed_task="")
 
     def moved_state(self, state: SlotState, task_id: str) -> SlotState:
         """Return the state of a slot that a rebalance is moving now. The restart count is kept."""
@@ -67,37 +95,41 @@ class Update:
 
         ``is_last`` is true if no other slot is waiting to be updated.
         """
-        monitor = self._last_monitor if is_last else self.config.monitor
         head = slot.head
         state = slot.state
         if head is None or state.update is None or slot.is_outdated:
             return
+        monitor = self._last_monitor if is_last and is_active(head) else self.config.monitor
         has_ended = ended_by_itself(head) and not state.vacated
-        failed = has_ended and not (
-            has_finished(self._service, head) or has_outlasted(head, monitor)
-        )
+        is_suspect = has_ended and not has_finished(self._service, head)
+        healthy_at = healthy_since(head) or status_time(head)
         if state.settled_at is None:
             if has_ended or head.status.state is TaskState.RUNNING:
-                slot.remember(
-                    update=self._id,
-                    settled_at=status_time(head),
-                    failed_task=head.id if failed else "",
-                )
-        elif failed and not state.failed_task and status_time(head) <= state.settled_at + monitor:
+                # Unlike on Docker, the monitoring period does not excuse a task that never serves.
+                failed = is_suspect and not has_succeeded(head, monitor)
+                failed_task = head.id if failed else ""
+                slot.remember(update=self._id, settled_at=healthy_at, failed_task=failed_task)
+            return
+        is_early = status_time(head) <= min(state.settled_at, healthy_at) + monitor
+        if is_suspect and is_early and not state.failed_task:
             slot.remember(failed_task=head.id)
 
     def failure(self, slots: Sequence[Slot]) -> UpdateStatus | None:
         """Return the new status if more slots have failed than the service tolerates."""
         if not self.is_active or self.config.failure_action == "continue":
             return None
-        members = [slot.state for slot in slots if self._is_member(slot)]
-        failed = [state for state in members if state.failed_task]
-        total = len(members) + sum(slot.is_outdated for slot in slots)
+        members = list(filter(self._is_member, slots))
+        outdated = [slot for slot in slots if slot.is_outdated]
+        failed = [slot for slot in members if Effect.FAILURE in self.effects(slot)]
+        if self.is_rollback and outdated:
+            # Docker does not watch the slots that a rollback revives, so they hold back no others.
+            failed = [slot for slot in failed if slot.state.paced]
+        total = len(members) + len(outdated)
         if not failed or _float32(len(failed) / total) <= self.config.max_failure_ratio:
             return None
-        if postpones_failure(slots, self.config):
+        if self._is_starting_jobs(members, failed, outdated):
             return None
-        last = max(failed, key=lambda state: state.settled_at or 0)
+        last = max((slot.state for slot in failed), key=lambda state: state.settled_at or 0)
         cause = f"due to failure or early termination of task {last.failed_task}"
         state = UpdateState.ROLLBACK_PAUSED if self.is_rollback else UpdateState.PAUSED
         message = f"{self._kind} paused {cause}"
@@ -107,19 +139,34 @@ class Update:
             message = f"update rolled back {cause}"
         return replace(self._status, state=state, message=message)
 
-    def room(self, slots: Sequence[Slot], plan: ServicePlan) -> int:
-        """Return how many more slots may be updated now."""
+    def _is_starting_jobs(
+        self, members: Sequence[Slot], failed: Sequence[Slot], outdated: Sequence[Slot]
+    ) -> bool:
+        """Return whether the failure action waits until the outdated slots have begun.
+
+        It does if the program has only exited with 0, and those slots are between two runs. That is
+        how tools start a job on every node, whereas on Docker the exit races with the update.
+        """
+        if not outdated or self.config.delay >= max(self.config.monitor, MIN_RUN):
+            return False  # With such a delay, Docker always sees the exit first.
+        return (
+            all(self.phase(slot) is Phase.EXITED for slot in failed)
+            and all(slot.head is None or is_assigned(slot.head) for slot in members)
+            and all(map(_is_between_runs, outdated))
+        )
+
+    def room(self, slots: Sequence[Slot], plan: ServicePlan, *, is_serving: bool) -> int:
+        """Return how many more slots may be updated now, given whether they have a serving task."""
         if self.is_paused:
             return 0
         if self._wait_for_each_other(slots):
             return len(slots)
+        blocking = Effect.UNDER_WAY if is_serving else Effect.HOLDS_TURN
         busy = 0
-        for slot in slots:
-            if not slot.state.paced or not self._is_member(slot):
-                continue
-            if slot.state.settled_at is None:
+        for slot in self._paced(slots):
+            if blocking in self.effects(slot):
                 busy += 1
-            elif (free_at := slot.state.settled_at + self.config.delay) > self._now:
+            elif (free_at := self._delay_end(slot)) > self._now:
                 busy += 1
                 plan.wake(free_at)
         return max((self.config.parallelism or len(slots)) - busy, 0)
@@ -127,22 +174,12 @@ class Update:
     def is_delaying(self, slots: Sequence[Slot], plan: ServicePlan) -> bool:
         """Return whether a slot was updated less than the update delay ago."""
         for slot in slots:
-            if slot.state.paced and slot.state.settled_at is not None and slot.kept is None:
-                free_at = slot.state.settled_at + self.config.delay
-                if free_at > self._now:
+            if slot.state.paced and slot.kept is None:
+                is_done = Effect.UNDER_WAY not in self.effects(slot)
+                if is_done and (free_at := self._delay_end(slot)) > self._now:
                     plan.wake(free_at)
                     return True
         return False
-
-    def has_failed_in(self, slot: Slot) -> bool:
-        """Return whether a slot's update to the current spec has failed."""
-        state = slot.state
-        return bool(state.failed_task) and state.settled_at is not None and not slot.is_outdated
-
-    def has_succeeded_in(self, slot: Slot) -> bool:
-        """Return whether the current spec has run to its end in a slot, and not too early."""
-        finished = (task for task in slot.tasks if has_outlasted(task, self.config.monitor))
-        return any(is_current(self._service, task) for task in finished)
 
     def revives(self, slot: Slot, head: Task) -> bool:
         """Return whether a rollback gives a new task to a slot that its restart policy has ended.
@@ -151,24 +188,23 @@ class Update:
         """
         if not (self.is_rollback and self.is_active) or slot.is_outdated:
             return False
-        is_earlier = (head.meta.created_at or 0) < self._id
-        return is_earlier and head.status.state is not TaskState.COMPLETE
+        return self._is_earlier(head) and head.status.state is not TaskState.COMPLETE
 
-    def keeps_trying(self, slot: Slot, head: Task) -> bool:
+    def refills(self, head: Task) -> bool:
+        """Return whether it is a rollback that restarts a task which was stopped before."""
+        is_stopped = not is_active(head) and self._is_earlier(head)
+        return self.is_rollback and self.is_active and is_stopped
+
+    def repeats(self, slot: Slot, head: Task) -> bool:
         """Return whether a start-first update replaces a failed task despite its restart policy.
 
-        Docker repeats such an update while an old task is left. There, that task only survives a
-        replacement that is rejected, or that ends before it has passed a health check.
+        Docker repeats such an update while an old task is left, and leaves that task only if its
+        replacement has never become healthy.
         """
         old = slot.kept
         if self.is_paused or slot.is_outdated or old is None or is_current(self._service, old):
             return False
-        if old.status.state is not TaskState.RUNNING:
-            return False
-        state = head.status.state
-        return state is TaskState.REJECTED or (
-            state is TaskState.FAILED and _has_health_check(head)
-        )
+        return old.status.state is TaskState.RUNNING and _was_never_healthy(head)
 
     def must_retry(self, slot: Slot) -> bool:
         """Return whether a slot failed in an earlier update, which this one resumes."""
@@ -187,7 +223,7 @@ class Update:
 
     def has_taken_over(self, task: Task) -> bool:
         """Return whether a start-first replacement has done enough for the old task to stop."""
-        return task.status.state is TaskState.RUNNING or has_outlasted(task, self._last_monitor)
+        return task.status.state is TaskState.RUNNING or has_succeeded(task, self._last_monitor)
 
     def completion(self, slots: Sequence[Slot], plan: ServicePlan) -> UpdateStatus | None:
         """Return the completed status once all slots are updated and monitoring has ended."""
@@ -208,17 +244,25 @@ class Update:
         """Return when the updated slots have been monitored, or None if one has yet to start."""
         end = 0
         for slot in filter(self._is_member, slots):
-            if slot.state.settled_at is None:
+            if Effect.UNDER_WAY in self.effects(slot):
                 return None
-            end = max(end, slot.state.settled_at + self._last_monitor)
+            end = max(end, _healthy_at(slot) + self._last_monitor)
         return end
 
     def delay_end(self, slots: Sequence[Slot]) -> int | None:
         """Return when the next slot's update delay ends, or None if none is in its delay."""
-        states = [slot.state for slot in slots if slot.state.paced and self._is_member(slot)]
-        settled = [state.settled_at for state in states if state.settled_at is not None]
-        ends = [time + self.config.delay for time in settled]
-        return min((end for end in ends if end > self._now), default=None)
+        done = [slot for slot in self._paced(slots) if Effect.HOLDS_TURN not in self.effects(slot)]
+        return min((end for end in map(self._delay_end, done) if end > self._now), default=None)
+
+    def _delay_end(self, slot: Slot) -> int:
+        return _healthy_at(slot) + self.config.delay
+
+    def _paced(self, slots: Sequence[Slot]) -> Iterator[Slot]:
+        """Yield the slots that have had a turn in this update."""
+        return (slot for slot in slots if slot.state.paced and self._is_member(slot))
+
+    def _is_earlier(self, task: Task) -> bool:
+        return (task.meta.created_at or 0) < self._id
 
     def _wait_for_each_other(self, slots: Sequence[Slot]) -> bool:
         """Return whether the replicas need their peers to become healthy, and none of them is.
@@ -240,8 +284,31 @@ class Update:
         return state.update == self._id or state.settled_at is None
 
 
-def _has_health_check(task: Task) -> bool:
-    """Return whether a task's spec has a health check. Managers do not know that of its image."""
+def _healthy_at(slot: Slot) -> int:
+    """Return when the new task of a slot that is past its start became healthy, or ended."""
+    if slot.state.settled_at is not None:
+        return slot.state.settled_at
+    return (slot.head and slot.head.status.healthy_at) or 0
+
+
+def _is_between_runs(slot: Slot) -> bool:
+    if slot.head is None or slot.is_running:
+        return False
+    has_ended = slot.head.status.state > TaskState.RUNNING
+    return has_ended or any(task.status.state is TaskState.COMPLETE for task in slot.tasks)
+
+
+def _was_never_healthy(task: Task) -> bool:
+    """Return whether a task was rejected, or has failed before it became healthy."""
+    status = task.status
+    if status.state is not TaskState.FAILED:
+        return status.state is TaskState.REJECTED
+    if healthy_since(task) is not None:
+        return False
+    if status.reason or reason_of(status) is not TaskReason.RUN_FAILED:
+        return True
+    # Compatibility with 0.9 and earlier: their nodes do not say when a task becomes healthy. One
+    # without a health check is healthy as soon as it has started.
     return container_of(task.spec).healthcheck.test[:1] not in ([], ["NONE"])
 
 

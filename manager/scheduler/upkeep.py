@@ -15,11 +15,13 @@ from manager.cluster.tasks import (
     is_current,
     is_live,
     is_started,
+    status_time,
 )
 from manager.scheduler.context import Context
 from manager.scheduler.nodes import (
     has_engine_outage,
 )
+from manager.scheduler.phases import Effect
 from manager.scheduler.residency import Residency, shortage
 from manager.scheduler.restarts import (
     after_backoff,
@@ -131,10 +133,9 @@ class Upkeep:
             self._restart(slot, head, state)
             return
         if replaces and self._update.revives(slot, head) and not self._residency.is_stranded(head):
-            self._replace(slot, head, SlotState())
+            self._replace(slot, head, self._update.first_state(paced=False))
             return
-        is_updating = slot.state.update is not None and slot.state.settled_at is None
-        if replaces and is_updating:
+        if replaces and Effect.UNDER_WAY in self._update.effects(slot):
             slot.state = replace(slot.state, settled_at=self._now)  # no task will run here
         elif slot.kept is None and self._residency.is_stranded(head):
             slot.is_stranded = True
@@ -149,12 +150,11 @@ class Upkeep:
             if self._context.runs.gives_up(head, slot.state):
                 return None
             state = after_restart(head, slot.state, self._now)
-            if (
-                state is None
-                and self._context.start_first
-                and self._update.keeps_trying(slot, head)
-            ):
-                return after_backoff(head, slot.state)
+            if state is None and self._context.start_first and self._update.repeats(slot, head):
+                state = after_backoff(head, slot.state)
+                # Docker begins again only after the monitoring period.
+                earliest = status_time(head) + self._update.config.monitor
+                return replace(state, start_at=max(state.start_at or 0, earliest))
             return state
         policy = restart_policy_of(head.spec)
         has_started = head.desired_state >= TaskState.RUNNING
@@ -184,9 +184,9 @@ class Upkeep:
         # A rollback may return to a task that was kept, but that cannot stay.
         may_be_running = self._residency.is_serving(head) or self._residency.is_stranded(head)
         is_restored = self._update.is_active and _has_newer_head(slot, head)
+        has_turn = state.paced and Effect.UNDER_WAY in self._update.effects(slot)
         if slot.is_outdated or (is_restored and may_be_running):
-            is_under_way = state.paced and state.settled_at is None
-            first = self._update.first_state(paced=is_under_way or not is_active(head))
+            first = self._update.first_state(paced=has_turn or not is_active(head))
             state = replace(
                 first,
                 start_at=state.start_at,
@@ -195,12 +195,9 @@ class Upkeep:
             )
         elif is_restored:
             # The kept task has just ended. The rollback is not complete until its successor runs.
-            state = replace(
-                state,
-                update=self._update.first_state(paced=False).update,
-                settled_at=None,
-                failed_task="",
-            )
+            state = self._update.joined_state(state, paced=state.paced)
+        elif self._update.refills(head):
+            state = self._update.joined_state(state, paced=has_turn)
         if self._residency.is_serving(head) and self._residency.may_linger(head):
             slot.change(head, slot_state=None)
             state = replace(state, moved_task=head.id)

@@ -20,7 +20,6 @@ from manager.scheduler import (
     obstacles,
     report,
     rolling,
-    short_runs,
     slot_report,
     slots,
     updates,
@@ -115,8 +114,8 @@ def test_the_checks_find_a_wrong_wait(owner, name, bug, rule):
     [
         (Handover, "_is_prepared", prepared_unless_paused, versions.ABANDONED),
         (rolling, "find_old_version", lambda *_: None, versions.UNREPORTED),
-        (updates, "postpones_failure", lambda *_: False, versions.SKIPPED),
-        (short_runs, "_is_between_runs", lambda _: True, versions.SPREADS),
+        (Update, "_is_starting_jobs", lambda *_: False, versions.SKIPPED),
+        (updates, "_is_between_runs", lambda _: True, versions.SPREADS),
     ],
 )
 def test_the_checks_find_a_wrong_end_of_a_failed_update(owner, name, bug, rule):

@@ -153,8 +153,8 @@ def test_a_completed_update_names_the_old_version_until_it_is_gone(world, settin
     [
         ({}, [], 1),
         ({"action": "pause", "ratio": 1}, [], 1),
-        ({"behaviour": "aborts"}, ["CMD", "check"], 1),
-        ({"behaviour": "aborts"}, ["NONE"], 0),
+        ({"behaviour": "never healthy"}, ["CMD", "check"], 1),
+        ({"behaviour": "never healthy"}, [], 1),  # the image has the health check
         ({"behaviour": "aborts"}, [], 0),
         ({"action": "pause"}, [], 0),
         ({"start_first": False}, [], 0),

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from enum import StrEnum
 
 from support.managers.scheduling.services import MS
+from swarm import model
 from swarm.model import ContainerStatus, Task, TaskState, TaskStatus
 
 SHORT_RUN = 2000
 """Milliseconds for which a program runs that exits without having been reported as running."""
+
+LISTEN_WAIT = 8000
+"""Milliseconds for which a program that listens late is healthy before it listens."""
 
 _SHORT_ENDS = {"finishes": TaskState.COMPLETE, "aborts": TaskState.FAILED}
 _EARLY_ENDS = {
@@ -16,6 +21,24 @@ _EARLY_ENDS = {
     "fails unstarted": TaskState.FAILED,
     "dropped": TaskState.SHUTDOWN,
 }
+
+
+class Worker(StrEnum):
+    """The software of a node, which determines what it reports."""
+
+    CURRENT = "current"
+    V0_9 = "0.9"
+    """It reports neither when a task becomes healthy, nor a typed reason."""
+    DOCKER = "docker"
+    """It reports a task as running as soon as that is healthy."""
+
+
+try:
+    from manager.dispatcher.task_status import as_stored
+
+    _NEWEST = Worker.CURRENT
+except ImportError:  # The simulation also runs with the source of earlier releases.
+    _NEWEST = Worker.V0_9
 
 
 @dataclass(slots=True)
@@ -40,6 +63,8 @@ class Agents:
         containers: by task id, until they have ended.
         cut_off: ids of the nodes that the managers cannot reach. Their containers go on running.
         started: ids of the tasks whose command was started.
+        healthy: when each task became healthy, by its id.
+        workers: the software of the nodes that do not run this release, by node id.
         is_calm: all tasks work, whatever their revision says.
     """
 
@@ -48,6 +73,8 @@ class Agents:
         self._rng = world.rng
         self._seen = set()
         self.started = set()
+        self.healthy = {}
+        self.workers = {}
         self._unreported = {}
         self.containers = {}
         self.cut_off = set()
@@ -65,12 +92,22 @@ class Agents:
             container.task = replace(task, desired_state=TaskState.REMOVE) if deleted else task
             self._follow(container)
 
+    def adopt(self, task, state):
+        """Take over a container from another world. One that is starting begins that again."""
+        self._seen.add(task.id)
+        self.containers[task.id] = container = Container(task, state)
+        if state is TaskState.PREPARING:
+            self._later(container, 300, self._prepared)
+        elif state is TaskState.STARTING:
+            self._later(container, 500, self._started)
+        self._follow(container)
+
     def reconnect(self, node_id):
         """Let a node that was cut off exchange news with the managers."""
         self.cut_off.discard(node_id)
         tasks = self._world.store.view.tasks
-        for task, state in self._unreported.pop(node_id, {}).values():
-            self._report(task, state)
+        for task, status in self._unreported.pop(node_id, {}).values():
+            self._send(task, status)
         for container in list(self.containers.values()):
             if container.task.node_id == node_id and container.task.id not in tasks:
                 self.task_changed(container.task, deleted=True)
@@ -81,6 +118,9 @@ class Agents:
         if self.containers.pop(container.task.id, None) is not None:
             container.state = state
             self._report(container.task, state)
+
+    def worker_of(self, task):
+        return self.workers.get(task.node_id, _NEWEST)
 
     def _behaviour(self, container):
         task = container.task
@@ -124,13 +164,33 @@ class Agents:
     def _started(self, container):
         if container.is_stopping or container.state is not TaskState.STARTING:
             return
+        task = container.task
         behaviour, after = self._behaviour(container), self._world.clock.after
-        if behaviour == "fails to start" or (behaviour == "crashes" and self._rng.random() < 0.7):
+        if behaviour == "fails to start":
+            self.end(container)
+            return
+        if behaviour == "never healthy":
+            after(SHORT_RUN, lambda: self._exit(container))
+            return
+        self.healthy[task.id] = self._world.now()
+        if behaviour == "crashes" and self._rng.random() < 0.7:
             self.end(container)
             return
         if behaviour in _SHORT_ENDS:
             after(SHORT_RUN, lambda: self._exit(container, _SHORT_ENDS[behaviour]))
+        is_unready = behaviour in {*_SHORT_ENDS, "listens late"}
+        if not is_unready or self.worker_of(task) is Worker.DOCKER:
+            self._listened(container)
             return
+        if self.worker_of(task) is Worker.CURRENT:
+            self._report(task, TaskState.STARTING)
+        if behaviour == "listens late":
+            after(LISTEN_WAIT, lambda: self._listened(container))
+
+    def _listened(self, container):
+        if container.is_stopping or container.state is not TaskState.STARTING:
+            return
+        behaviour, after = self._behaviour(container), self._world.clock.after
         container.state = TaskState.RUNNING
         self._report(container.task, TaskState.RUNNING)
         if behaviour in {"crashes", "crashes later"}:
@@ -145,21 +205,40 @@ class Agents:
             self.end(container, state)
 
     def _report(self, task, state):
+        status = TaskStatus(state=state, timestamp=self._world.now())
+        worker = self.worker_of(task)
+        if task.id in self.started:
+            has_run = worker is not Worker.DOCKER or task.id in self.healthy
+            message = "started" if has_run else "starting"
+            container = ContainerStatus(container_id=task.id)
+            status = replace(status, message=message, container=container)
+        is_short = self._world.revision_of(task.spec).behaviour == "finishes"
+        is_timed = worker is not Worker.DOCKER and hasattr(status, "run_time")
+        if is_short and is_timed and state is TaskState.COMPLETE:
+            status = replace(status, run_time=SHORT_RUN * MS)
+        if worker is Worker.CURRENT:
+            status = replace(status, healthy_at=self.healthy.get(task.id))
+            if state is TaskState.FAILED:
+                reason = "RUN_FAILED" if task.id in self.started else "START_FAILED"
+                status = replace(status, reason=model.TaskReason[reason])
         if task.node_id in self.cut_off:
-            self._unreported.setdefault(task.node_id, {})[task.id] = task, state
-            return
+            self._unreported.setdefault(task.node_id, {})[task.id] = task, status
+        else:
+            self._send(task, status)
 
+    def _send(self, task, status):
         def build(tx):
             stored = tx.tasks.get(task.id)
-            if stored is not None and stored.status.state < state:
-                status = TaskStatus(state=state, timestamp=tx.now, applied_at=tx.now)
-                if task.id in self.started:
-                    container = ContainerStatus(container_id=task.id)
-                    status = replace(status, message="started", container=container)
-                is_short = self._world.revision_of(task.spec).behaviour == "finishes"
-                # The simulation also runs with the source of earlier releases.
-                if is_short and state is TaskState.COMPLETE and hasattr(status, "run_time"):
-                    status = replace(status, run_time=SHORT_RUN * MS)
-                tx.update(replace(stored, status=status))
+            if stored is None:
+                return
+            is_news = stored.status.state < status.state
+            if _NEWEST is Worker.CURRENT:
+                is_starting = stored.status.state is status.state is TaskState.STARTING
+                is_news |= is_starting and status.healthy_at is not None
+                applied = as_stored(stored, status, "", tx.now)
+            else:
+                applied = replace(status, applied_at=tx.now)
+            if is_news:
+                tx.update(replace(stored, status=replace(applied, timestamp=tx.now)))
 
         self._world.write(build)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from manager.cluster.homes import homes_of
 from manager.cluster.runtime_spec import files_of
+from support.managers.scheduling.agents import Worker
 from support.managers.scheduling.data import DataRules, is_sticky
 from support.managers.scheduling.files import FileRules
 from support.managers.scheduling.moves import RACE, MoveRules
@@ -314,11 +315,15 @@ class Checker:
             self.require(is_paced, "tasks are created too fast", slot, calm)
 
     def _is_retried(self, service, slot, ended):
-        """Docker repeats a start-first update until it pauses, or the old task is gone."""
-        is_checked = "CMD" in container_of(ended.spec).healthcheck.test
+        """Docker repeats a start-first update until it pauses, or a new task becomes healthy."""
+        agents = self._world.agents
+        was_healthy = ended.id in agents.healthy
+        if agents.worker_of(ended) is Worker.V0_9:  # Only "Running" shows that a check has passed.
+            is_checked = "CMD" in container_of(ended.spec).healthcheck.test
+            was_healthy &= ended.id in self._running_since or not is_checked
         is_rollback = state_of(service) is UpdateState.ROLLBACK_STARTED
         return (
-            (is_checked or ended.status.state is TaskState.REJECTED)
+            not was_healthy
             and update_config_of(service.spec, rollback=is_rollback).start_first
             and state_of(service) not in PAUSED
             and any(
@@ -455,7 +460,10 @@ class Checker:
             self._running_since[task.id] = time
         elif state not in OWN_ENDS or old.status.state > RUNNING:
             return
-        ran_for = self._lifetimes[task.id] = time - self._running_since.get(task.id, time)
+        ran_for = lifetime = time - self._running_since.get(task.id, time)
+        if task.id in self._running_since and getattr(task.status, "healthy_at", None):
+            lifetime = time - task.status.healthy_at  # The monitoring period began then.
+        self._lifetimes[task.id] = lifetime
         if record.revision != revision_of(task):
             record.taken &= state is not RUNNING or task.desired_state > RUNNING
             return
@@ -472,7 +480,7 @@ class Checker:
             monitor = self._world.revision_of(task.spec).monitor * SECOND
             is_first = task.meta.created_at <= record.created_at
             has_failed = not (self._has_finished(task) or self.versions.has_outlasted(task))
-            record.failed_early |= has_failed and is_first and ran_for < monitor - SECOND // 5
+            record.failed_early |= has_failed and is_first and lifetime < monitor - SECOND // 5
 
     def _has_finished(self, task):
         """Return whether a task of a one-off service has succeeded."""

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 
 from manager.cluster.services import roll_back_service
+from support.managers.scheduling.agents import Worker
 from support.managers.scheduling.checks import CONSTRAINTS, Checker
 from support.managers.scheduling.runs import LIMIT, OFTEN, RARELY
 from support.managers.scheduling.services import (
@@ -24,11 +25,13 @@ MODES = ("replicated",) * 5 + ("global",) * 3 + ("job", "global job")
 FAULTY = (
     *("slow", "rejected", "fails unstarted", "only on n2", "finishes"),
     *("crashes", "crashes later", "exits", "first crashes"),
+    *("aborts", "listens late", "never healthy"),
 )
 FAILING_UPDATES = (
     ("good", "only on n2", "any"),
     ("finishes", "finishes", "none"),  # as swarm-cronjob starts a job
     ("good", "finishes", "on_failure"),
+    ("finishes", "fails to start", "none"),
 )
 """The old behaviour, the new one, and the restart condition."""
 PAUSES = (0, 0.03, 0.3, 1, 1, 3, 6, 20)
@@ -42,6 +45,8 @@ def simulate(seed, checker=Checker):
     ) as world:
         user = _User(world, has_extensions=seed % 10 in {1, 2, 3, 4, 6})
         world.latency = world.rng.choice((0, 0, 40))
+        if seed % 7 == 3:
+            world.agents.workers = {"n1": Worker.V0_9, "n2": Worker.DOCKER}
         if seed % 10 == 9:
             world.edit_node("n1", _with_first_release)
         if user.has_extensions:

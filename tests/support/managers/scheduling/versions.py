@@ -14,7 +14,9 @@ UNREPORTED = "an old version serves, and the update does not say so"
 OUTDATED_REPORT = "an update names an old version that is gone"
 SKIPPED = "a short program is not run in every slot"
 LEFT_DOWN = "a rollback leaves a slot down without an attempt"
+PREMATURE = "a rollback is complete before a revived slot has run"
 SPREADS = "an update begins a serving slot after it has failed"
+CRASH_SPREADS = "an update begins an idle slot after a crash"
 
 RUNNING = TaskState.RUNNING
 _ACTIVE = {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}
@@ -24,6 +26,10 @@ _OWN_ENDS = {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
 
 def _slot_of(task):
     return task.service_id, task.slot or task.node_id
+
+
+def _state(service):
+    return service.update_status.state if service.update_status else None
 
 
 def _serves(task):
@@ -42,6 +48,8 @@ class VersionRules:
         self._nodes_changed = 0
         self._outlasted = defaultdict(int)
         """When a short program last outlasted the monitoring period in each slot."""
+        self._down = {}
+        """The slots of each service in which no task has been wanted or run since its rollback."""
 
     def has_outlasted(self, task):
         """Whether a short program has succeeded after the monitoring period."""
@@ -61,10 +69,18 @@ class VersionRules:
             if old and old.update_status and old.update_status.state in _ACTIVE:
                 self._check_pause(new)
                 self._check_rollback(new)
+            if _state(new) is UpdateState.ROLLBACK_STARTED and old.spec != new.spec:
+                self._down[new.id] = {
+                    slot
+                    for slot, tasks in self._slots(new).items()
+                    if all(task.desired_state > RUNNING for task in tasks)
+                }
         elif isinstance(new, Task):
             self._changed[new.service_id] = now
             if old and old.status.state < new.status.state and self.has_outlasted(new):
                 self._outlasted[_slot_of(new)] = now
+            if old and old.status.state < new.status.state >= RUNNING >= new.desired_state:
+                self._down.get(new.service_id, set()).discard(_slot_of(new))
             service = self._world.store.view.services.get(new.service_id)
             if old is None and service and self._is_undisturbed(service):
                 self._check_beginning(service, new)
@@ -110,6 +126,8 @@ class VersionRules:
             )
             is_retried = any(task.desired_state <= RUNNING for task in slots[slot])
             self._checker.require(is_retried or not is_down, LEFT_DOWN, slot)
+            is_revived = is_retried and slot in self._down.get(service.id, ())
+            self._checker.require(not is_revived, PREMATURE, slot)
 
     def _check_beginning(self, service, task):
         """With strict settings, a release that never runs gets no further than its first slot."""
@@ -123,13 +141,22 @@ class VersionRules:
         slots = self._slots(service)
         own = [other for other in slots.pop(_slot_of(task), ()) if other.id != task.id]
         is_first = not task.slot_state.restarts and all(self._is_old(service, it) for it in own)
-        if is_first and any(map(_serves, own)) and task.meta.created_at > started_at + RACE:
-            for tasks in slots.values():
-                has_failed = any(
-                    other.meta.created_at >= started_at and other.status.state in _OWN_ENDS
-                    for other in tasks
-                )
-                self._checker.require(not has_failed, SPREADS, task.id)
+        if not is_first or task.meta.created_at <= started_at + RACE:
+            return
+        ended = [
+            other.status
+            for tasks in slots.values()
+            for other in tasks
+            if other.meta.created_at >= started_at and other.status.state in _OWN_ENDS
+        ]
+        settled = [end for end in ended if end.applied_at < task.meta.created_at - RACE]
+        if any(map(_serves, own)):
+            # Docker's workers report a short program as running, so the next slot races its exit.
+            failures = settled if self._world.agents.workers else ended
+            self._checker.require(not failures, SPREADS, task.id)
+        elif own and _state(service) is not UpdateState.ROLLBACK_STARTED:
+            has_crashed = any(end.state is not TaskState.COMPLETE for end in settled)
+            self._checker.require(not has_crashed, CRASH_SPREADS, task.id)
 
     def check_reported(self):
         """Check the message of each update that has ended, unless something has just changed."""
