@@ -125,6 +125,12 @@ class SimulatedSwarm:
         duties = scheduler.Scheduler(self.store, clock), task_reaper.TaskReaper(self.store, clock)
         self._duties = [self.loop.spawn(duty.run()) for duty in duties]
 
+    def restore(self, index, snapshot):
+        """Replace the store's content, and begin to lead."""
+        self.store.restore(index, snapshot)
+        self._watch = self.store.watch()
+        self.restart_duties()
+
     # The log
 
     async def settled(self):
