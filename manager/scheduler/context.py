@@ -32,6 +32,7 @@ class Context:
     Attributes:
         start_first: a task does not wait for the earlier ones in its slot.
         homes: the nodes that have the data of sticky slots, by slot number.
+        has_outdated_slots: a slot waited for its update when the plan began.
     """
 
     def __init__(self, view: View, service: Service, now: int, refused: Mapping[str, str]) -> None:
@@ -44,6 +45,7 @@ class Context:
         self.start_first = self.update.config.start_first and not must_stop_first(service.spec)
         self.is_sticky = is_sticky(service.spec)
         self.homes = homes_of(view, service.spec)
+        self.has_outdated_slots = False
         self._refused = refused
 
     @cached_property

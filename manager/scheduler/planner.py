@@ -127,9 +127,9 @@ class _Planner:
             wanted = self._replicas.numbered_slots(slots)
         for slot in wanted:
             self._upkeep.reinstate(slot)
-        is_last = not any(slot.is_outdated for slot in wanted)
+        self._context.has_outdated_slots = any(slot.is_outdated for slot in wanted)
         for slot in (*wanted, *frozen):
-            self._update.observe(slot, is_last=is_last)
+            self._update.observe(slot, is_last=not self._context.has_outdated_slots)
         plan.status = self._update.failure(wanted)
         if plan.status is not None:
             # Stop here, so that no further task gets a spec that is about to be rolled back.

@@ -181,19 +181,21 @@ class Update:
                     return True
         return False
 
-    def revives(self, slot: Slot, head: Task) -> bool:
+    def revives(self, slot: Slot, head: Task, *, replaces_tasks: bool) -> bool:
         """Return whether a rollback gives a new task to a slot that its restart policy has ended.
 
-        Docker's rollback does so too. A program that has succeeded is not run again.
+        Docker's rollback always does. Here, a program that has succeeded runs again only if the
+        rollback ``replaces_tasks`` in other slots, and so undoes a release.
         """
-        if not (self.is_rollback and self.is_active) or slot.is_outdated:
+        if slot.is_outdated or not self._is_rolling_back(head):
             return False
-        return self._is_earlier(head) and head.status.state is not TaskState.COMPLETE
+        if head.status.state is TaskState.COMPLETE:
+            return replaces_tasks and status_time(head) < self._id
+        return True
 
     def refills(self, head: Task) -> bool:
-        """Return whether it is a rollback that restarts a task which was stopped before."""
-        is_stopped = not is_active(head) and self._is_earlier(head)
-        return self.is_rollback and self.is_active and is_stopped
+        """Return whether the restart of a task is due to a rollback, because it had been stopped."""
+        return self._is_rolling_back(head) and not is_active(head)
 
     def repeats(self, slot: Slot, head: Task) -> bool:
         """Return whether a start-first update replaces a failed task despite its restart policy.
@@ -261,8 +263,9 @@ class Update:
         """Yield the slots that have had a turn in this update."""
         return (slot for slot in slots if slot.state.paced and self._is_member(slot))
 
-    def _is_earlier(self, task: Task) -> bool:
-        return (task.meta.created_at or 0) < self._id
+    def _is_rolling_back(self, task: Task) -> bool:
+        """Return whether a rollback is in progress that began after a task was created."""
+        return self.is_rollback and self.is_active and (task.meta.created_at or 0) < self._id
 
     def _wait_for_each_other(self, slots: Sequence[Slot]) -> bool:
         """Return whether the replicas need their peers to become healthy, and none of them is.

@@ -132,7 +132,8 @@ class Upkeep:
         if state is not None:
             self._restart(slot, head, state)
             return
-        if replaces and self._update.revives(slot, head) and not self._residency.is_stranded(head):
+        revives = self._update.revives(slot, head, replaces_tasks=self._context.has_outdated_slots)
+        if replaces and revives and not self._residency.is_stranded(head):
             self._replace(slot, head, self._update.first_state(paced=False))
             return
         if replaces and Effect.UNDER_WAY in self._update.effects(slot):

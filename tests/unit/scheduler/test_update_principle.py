@@ -186,6 +186,15 @@ def test_a_task_without_a_health_check_is_not_repeated_on_a_worker_of_0_9(world,
     assert count_starts(world, spec, 60) == 1
 
 
+@pytest.mark.parametrize("behaviour", ["crashes", "rejected"])
+def test_the_rollback_of_a_broken_job_runs_the_old_one_once_in_each_slot(world, behaviour):
+    deploy_job(world, 6, action="rollback")
+    broken = world.spec("web", replicas=6, behaviour=behaviour, condition="none", action="rollback")
+    count_starts(world, broken, 30)
+    runs = [task.slot for task in tasks(world, TaskState.COMPLETE)]
+    assert sorted(runs) == sorted([*range(1, 7)] * 2)
+
+
 # Completing a rollback
 
 
