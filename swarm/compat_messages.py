@@ -18,8 +18,11 @@ _OLD_VERSION: Final = "an old version still runs in "
 
 
 def is_rebalance(status: UpdateStatus) -> bool:
-    """Return whether an update only moves tasks, which the first word of its message says."""
-    return status.message.startswith("rebalance")
+    """Return whether an update only moves tasks.
+
+    Compatibility with 0.9 and earlier: only the first word of their message says so.
+    """
+    return status.rebalance or status.message.startswith("rebalance")
 
 
 def is_refusal(node_message: str) -> bool:

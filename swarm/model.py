@@ -402,6 +402,8 @@ class UpdateStatus:
     started_at: int | None = None
     completed_at: int | None = None
     message: str = ""
+    rebalance: bool = False
+    """The update only moves tasks. Managers of earlier releases drop this field."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

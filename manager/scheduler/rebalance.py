@@ -70,7 +70,9 @@ def start_rebalance(tx: Transaction, service: Service) -> list[Move]:
         tx.update(replace(task, slot_state=marked))
     if moves:
         message = f"{UpdateKind.REBALANCE} in progress"
-        status = UpdateStatus(state=UpdateState.UPDATING, started_at=tx.now, message=message)
+        status = UpdateStatus(
+            state=UpdateState.UPDATING, started_at=tx.now, message=message, rebalance=True
+        )
         tx.update(replace(service, update_status=status))
     return moves
 

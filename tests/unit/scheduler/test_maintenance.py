@@ -104,6 +104,21 @@ def test_a_failure_pauses_a_rebalance_and_rolls_nothing_back(world):
     assert len(moves(world)) == 1
 
 
+@pytest.mark.parametrize("change", [{"rebalance": False}, {"message": "reworded"}])
+def test_a_rebalance_is_known_by_its_field_or_by_the_message_of_release_0_9(world, change):
+    crowd(world, world.spec("web", replicas=3))
+    world.rebalance("web")
+    world.run(0.1)
+
+    def rewrite(tx):
+        service = tx.services.require("web")
+        tx.update(replace(service, update_status=replace(service.update_status, **change)))
+
+    world.call(rewrite)
+    world.run(20)
+    assert world.store.view.services.require("web").update_status.message == "rebalance completed"
+
+
 def test_preferences_and_the_limit(world, monkeypatch):
     world.set_label("n3", "no")
     preference = {"spread": {"spread_descriptor": "node.labels.ok"}}
