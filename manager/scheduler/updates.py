@@ -194,7 +194,7 @@ class Update:
         return True
 
     def refills(self, head: Task) -> bool:
-        """Return whether the restart of a task is due to a rollback, because it had been stopped."""
+        """Return whether a rollback is what restarts a task that had been stopped."""
         return self._is_rolling_back(head) and not is_active(head)
 
     def repeats(self, slot: Slot, head: Task) -> bool:

@@ -42,6 +42,10 @@ def without_parallelism(spec, *, rollback):
     return replace(update_config_of(spec, rollback=rollback), parallelism=0)
 
 
+def with_any_exit(self, members, failed, outdated):
+    return bool(outdated) and all(map(updates._is_between_runs, outdated))
+
+
 def prepared_unless_paused(self, slot, is_prepared=Handover._is_prepared):
     return is_prepared(self, slot) and not self._update.is_paused
 
@@ -116,6 +120,7 @@ def test_the_checks_find_a_wrong_wait(owner, name, bug, rule):
         (rolling, "find_old_version", lambda *_: None, versions.UNREPORTED),
         (Update, "_is_starting_jobs", lambda *_: False, versions.SKIPPED),
         (updates, "_is_between_runs", lambda _: True, versions.SPREADS),
+        (Update, "_is_starting_jobs", with_any_exit, versions.CRASH_SPREADS),
     ],
 )
 def test_the_checks_find_a_wrong_end_of_a_failed_update(owner, name, bug, rule):

@@ -92,15 +92,21 @@ class Agents:
             container.task = replace(task, desired_state=TaskState.REMOVE) if deleted else task
             self._follow(container)
 
-    def adopt(self, task, state):
-        """Take over a container from another world. One that is starting begins that again."""
-        self._seen.add(task.id)
-        self.containers[task.id] = container = Container(task, state)
-        if state is TaskState.PREPARING:
-            self._later(container, 300, self._prepared)
-        elif state is TaskState.STARTING:
-            self._later(container, 500, self._started)
-        self._follow(container)
+    def adopt(self, states):
+        """Take over the containers of another world, given their states by task id.
+
+        One that is starting begins that again.
+        """
+        tasks = self._world.store.view.tasks
+        self._seen.update(task.id for task in tasks if task.status.state >= TaskState.ASSIGNED)
+        for task_id, state in states.items():
+            container = Container(tasks.require(task_id), TaskState(state))
+            self.containers[task_id] = container
+            if container.state is TaskState.PREPARING:
+                self._later(container, 300, self._prepared)
+            elif container.state is TaskState.STARTING:
+                self._later(container, 500, self._started)
+            self._follow(container)
 
     def reconnect(self, node_id):
         """Let a node that was cut off exchange news with the managers."""

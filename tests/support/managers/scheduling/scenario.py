@@ -166,7 +166,8 @@ class _User:
     def fail_update(self, name, old, new, condition):
         """Begin with an update that pauses, and leave it alone, which random actions rarely do."""
         world, self._modes[name] = self._world, self._choice(("replicated",) * 3 + ("global",))
-        spec = partial(self._spec, name, 3, (), 0, condition=condition, gpus=0, host_port=0)
+        replicas = 8 if old == new else 3  # More than can begin while a short program runs.
+        spec = partial(self._spec, name, replicas, (), 0, condition=condition, gpus=0, host_port=0)
         world.create(spec(behaviour=old))
         world.run(5)
         failing = spec(behaviour=new, action="pause", ratio=0, update_delay=0, parallelism=1)

@@ -15,7 +15,6 @@ from unittest.mock import Mock
 from support.managers.scheduling.queries import deploy
 from support.managers.scheduling.services import Revision
 from support.managers.scheduling.simulated_swarm import running_world
-from swarm.model import TaskState
 
 REPLICAS = 3
 
@@ -61,8 +60,7 @@ def resumed(saved, workers):
         world.agents.workers = workers
         world.agents.started.update(saved["started"])
         world.restore(saved["index"], bytes.fromhex(saved["snapshot"]))
-        for task_id, state in saved["containers"].items():
-            world.agents.adopt(world.store.view.tasks.require(task_id), TaskState(state))
+        world.agents.adopt(saved["containers"])
         yield world
 
 

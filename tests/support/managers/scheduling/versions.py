@@ -109,7 +109,10 @@ class VersionRules:
         if revision.behaviour != "finishes" or revision.update_delay or not service.spec.replicated:
             return
         tasks = self._world.store.view.tasks.by_service(service.id)
-        if all(task.status.state is TaskState.COMPLETE for task in tasks):
+        old = {task.status.state for task in tasks if self._is_old(service, task)}
+        new = {task.status.state for task in tasks if not self._is_old(service, task)}
+        gets_to_run = all(TaskState.ASSIGNED <= state <= TaskState.COMPLETE for state in new)
+        if old == {TaskState.COMPLETE} and gets_to_run:
             for slot, history in self._slots(service).items():
                 is_skipped = all(self._is_old(service, task) for task in history)
                 self._checker.require(not is_skipped, SKIPPED, slot)
