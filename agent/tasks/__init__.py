@@ -10,6 +10,8 @@ container on the task's networks and reports its states::
 Start with ``task``, which implements this lifecycle.
 
 - ``runner``: keeps one ``ServiceTask`` for each assigned task.
+- ``phase``: the phases of the lifecycle, and the transitions between them.
+- ``reporter``: sends a task's status to the managers.
 - ``backend``: announces, drains and withdraws a task.
 - ``stop_signal``: gives a task one stop signal, even across restarts of the daemon.
 - ``timing``: the timeouts of the lifecycle.

@@ -12,8 +12,8 @@ import structlog
 
 from agent.lifecycle.supervision import first_of
 from agent.networks import Stage
-from agent.networks.attachment import port_config
 from agent.networks.current import CurrentNetworks
+from agent.ports.directory import host_ports
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
 from agent.session.service import Session
@@ -27,22 +27,27 @@ from agent.tasks.container import (
 )
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import ListeningCheck, listening_versions
-from agent.tasks.status import MESSAGES, container_status, explain_absence, may_give_up, outcome_of
+from agent.tasks.phase import (
+    BEFORE_CONNECTION,
+    BLOCKED_BY_STALL,
+    HOLDS_NOTHING,
+    OFFLINE,
+    WINDING_DOWN,
+    Phase,
+)
+from agent.tasks.reporter import Reporter
+from agent.tasks.status import explain_absence, may_give_up, outcome_of
 from agent.tasks.stop_signal import StopSignal
 from agent.tasks.timing import TaskTiming
-from agent.watched import Changes, Watched, next_poll
-from swarm.compat_messages import reason_of, split_warnings
-from swarm.contract import ENGINE_WARNING
+from agent.watched import Changes, next_poll
+from swarm.compat_messages import reason_of
 from swarm.errors import InvariantError, SwarmError, UnavailableError
-from swarm.model import PortStatus, PublishMode, Task, TaskReason, TaskState, TaskStatus
+from swarm.model import Task, TaskReason, TaskState
 from swarm.settings.stop_grace import stop_grace_of
 from swarm.util.backoff import Backoff
 
-HEALTH_REPORT_SECONDS: Final = (2.0, 120.0)
-"""First and final interval between reports of a failing health check, which managers store."""
-
 STALL_POLL: Final = 1.0
-"""Seconds between a starting task's checks of whether the networks have stalled."""
+"""Seconds between an unconnected task's checks of whether the networks have stalled."""
 
 STOP_ATTEMPTS: Final = 2
 """Number of times that an engine is asked to stop a container before its process is signalled."""
@@ -58,10 +63,11 @@ class ServiceTask:
     ``others`` is a function that returns all service tasks on this node. ``stop_signal`` knows
     whether a keeper or an earlier daemon has begun to stop the task.
 
+    :mod:`agent.tasks.phase` describes the phases that a task goes through.
+
     Attributes:
         task: the latest version of the task from the managers.
-        removed: the manager has removed the task.
-        is_stray: managers consider the task ended, but its command may still run.
+        phase: what this node is doing about the task.
     """
 
     def __init__(
@@ -79,34 +85,42 @@ class ServiceTask:
         self._backend = Backend(lambda: self.task, networks, timing, listening)
         self._stop_signal = stop_signal or StopSignal()
         self.task = task
-        self.removed = False
+        self._assignment: Task | None = task  # None while the managers do not assign it.
         self._session = session
         self._networks = networks
         self.container = container
         self._timing = timing
         self._others = others
-        self.is_stray = Watched(task.status.state >= TaskState.COMPLETE)
-        self._is_live = False
-        self._is_new = False  # No container of the task had run when this object was created.
-        self._lacks_networks = False  # The container was adopted before the networks had started.
-        self._healthy_at: int | None = None  # On the monotonic clock, in nanoseconds.
-        self._state = task.status.state  # The state that was last reported.
         self._changes = Changes()
-        self._message, self._warnings = split_warnings(task.status.message)
+        self._reporter = Reporter(task, session, container, self._backend)
+        self.phase = Phase.STRAY if task.status.state >= TaskState.COMPLETE else Phase.FINDING
 
     def update(self, task: Task | None) -> None:
         """Apply the latest version of the task, which is None if the manager has removed it."""
-        if task is not self.task or self.removed:
-            self.removed = task is None
+        if task is not self._assignment:
+            self._assignment = task
             self.task = task or self.task
-            is_given_up = self.removed or self.task.status.state is TaskState.ORPHANED
-            if is_given_up and self._is_live:  # managers no longer hold back its replacement
-                self.is_stray.set(True)
             self._changes.notify()
+
+    def _enter(self, phase: Phase) -> None:
+        self.phase = self.phase.to(phase)
+        self._changes.notify()
+
+    @property
+    def _is_written_off(self) -> bool:
+        """Whether the managers no longer hold back the task's replacement until it has stopped."""
+        return self._assignment is None or self.task.status.state is TaskState.ORPHANED
+
+    @property
+    def is_stray(self) -> bool:
+        """Whether the managers consider the task ended, although its command may still run."""
+        if self.phase is Phase.STRAY:
+            return True
+        return self._is_written_off and self.phase not in HOLDS_NOTHING
 
     @property
     def _should_stop(self) -> bool:
-        is_unwanted = self.removed or self.task.desired_state > TaskState.RUNNING
+        is_unwanted = self._is_written_off or self.task.desired_state > TaskState.RUNNING
         return is_unwanted or self._stop_signal.was_sent
 
     async def run(self) -> None:
@@ -116,23 +130,30 @@ class ServiceTask:
             ResumeAgainError: a new object must adopt the running container.
         """
         try:
-            if not self.is_stray.value:
+            if self.phase is Phase.FINDING:
                 engine_guard = self.container.guard(lambda: self._should_stop)
                 await first_of(self._live(), engine_guard, self._guard_start())
         except ContainerLostError as lost:
-            self.is_stray.set(True)
-            if self._state <= TaskState.RUNNING:  # Otherwise, only its clean-up was waiting.
+            self._enter(Phase.STRAY)
+            if self._reporter.state <= TaskState.RUNNING:  # Otherwise, only its clean-up waited.
                 await self._give_up(str(lost))
-        self._is_live = False
-        if self.is_stray.value:
+        except ResumeAgainError:
+            if not self._is_written_off:
+                raise
+        if self.is_stray:
             await self._stop_stray()
-        await self._changes.until(lambda: self.removed)
+        self._enter(Phase.ENDED)
+        await self._changes.until(lambda: self._assignment is None)
         await self.delete()
 
     async def _live(self) -> None:
         try:
-            if await self._start():
-                self._is_live = True
+            observed = await self._retry_while_serving(self._find_container)
+            if observed is None or observed.state is State.CREATED:
+                await self._start(observed)
+            else:
+                await self._adopt(observed)
+            if self.phase not in WINDING_DOWN:
                 await self._retry_while_serving(self._serve)
         except (InvariantError, ContainerLostError, ResumeAgainError):
             raise
@@ -144,22 +165,31 @@ class ServiceTask:
             await self._abandon(f"internal error: {type(error).__name__}")
 
     async def _guard_start(self) -> None:
-        """Raise ContainerLostError if the networks stall before the task is connected.
+        """Raise ContainerLostError if stalled networks keep the task from serving.
 
         The managers learn of a stall only after a while, and assign tasks to the node until then.
         """
-        while self._state < TaskState.RUNNING and not self._is_live:
-            if self._networks.running is None:
-                needs_networks = self._is_new
-                reason = "the node's networks could not start"
-            else:
-                is_connected = self._backend.stage() is Stage.SERVING
-                needs_networks = bool(overlays(self.task)) and not is_connected
-                reason = "the node's data plane stalled before the task had started"
-            if needs_networks and self._networks.is_stalled and self._may_give_up:
-                raise ContainerLostError(reason)
+        while self.phase in BEFORE_CONNECTION:
+            if self._is_blocked and self._may_give_up:
+                if self._networks.running is None:
+                    raise ContainerLostError("the node's networks could not start")
+                raise ContainerLostError(
+                    "the node's data plane stalled before the task had started"
+                )
             await next_poll(STALL_POLL)
         await asyncio.get_running_loop().create_future()
+
+    @property
+    def _is_blocked(self) -> bool:
+        """Whether the task's start cannot go on, because the networks are stalled."""
+        if self.phase not in BLOCKED_BY_STALL or not self._networks.is_stalled:
+            return False
+        if self.phase is Phase.STARTING_OFFLINE:
+            return self._may_run  # Otherwise, its own outcome is about to be reported.
+        networks = self._networks.running
+        if networks is None or overlays(self.task):
+            return True
+        return networks.is_stalled and bool(host_ports(self.task) or self._strays())
 
     @property
     def _may_give_up(self) -> bool:
@@ -184,7 +214,9 @@ class ServiceTask:
     @property
     def _is_serving(self) -> bool:
         """Whether the task is wanted, and was running and connected when it was last seen."""
-        if self._should_stop or self._state is not TaskState.RUNNING:
+        if self._should_stop or self.phase in WINDING_DOWN:
+            return False
+        if self._reporter.state is not TaskState.RUNNING:
             return False
         observed = self.container.observed
         if observed is not None and (observed.state.over or observed.unhealthy):
@@ -228,12 +260,13 @@ class ServiceTask:
         if problem := await self._stop(has_engine=False):
             reason += f"; {problem}"
         self._backend.withdraw()
-        self._report(TaskState.SHUTDOWN, reason)
+        self._reporter.report(TaskState.SHUTDOWN, reason)
         with self._cleaning_up():
             await self._backend.detach()  # its addresses go to other tasks
 
     async def _stop_stray(self) -> None:
         """Stop the container of a task that was given up, as soon as its runtime responds."""
+        self._enter(Phase.STRAY)
         self._backend.set_stage(Stage.DRAINING)
         try:
             observed = await self.container.observe(patient=True)
@@ -250,7 +283,6 @@ class ServiceTask:
             await self._stop()
         with self._cleaning_up():
             await self._disconnect()
-        self.is_stray.set(False)
 
     async def _report_exit_code(self) -> None:
         """Add the outcome to an exit that a keeper has reported, unless the command was stopped."""
@@ -271,23 +303,28 @@ class ServiceTask:
 
         The report follows the stop, because it makes the managers start a replacement.
         """
+        self._enter(Phase.STOPPING)
         await self._stop()
         await self._end(TaskState.FAILED, reason)
 
-    async def _end(self, state: TaskState, err: str = "", reason: TaskReason | None = None) -> None:
+    async def _end(
+        self, state: TaskState, err: str = "", reason: TaskReason = TaskReason.NONE
+    ) -> None:
         """Report the end of a task whose command no longer runs, and then disconnect it.
 
         The report comes first, because the clean-up needs the data plane, which may be stalled.
         """
+        self._enter(Phase.CLEANING_UP)
         self._backend.withdraw()
-        self._report(state, err, reason=reason)
+        self._reporter.report(state, err, reason=reason)
         with self._cleaning_up():
             await self._disconnect()
 
-    async def _end_unstarted(self, state: TaskState, reason: str = "") -> None:
+    async def _end_unstarted(self, state: TaskState, err: str = "") -> None:
         """Report the end of a task whose command has never run, and then delete its container."""
+        self._enter(Phase.ENDED)
         self._backend.withdraw()
-        self._report(state, reason, has_container=False)
+        self._reporter.report(state, err, has_container=False)
         await self._networks.started()
         with self._cleaning_up():
             await self._delete_container()
@@ -308,50 +345,62 @@ class ServiceTask:
 
     # -- start ---------------------------------------------------------------------------------
 
-    async def _start(self) -> bool:
-        """Start the container or adopt an existing one. Return False if the task will not run."""
-        observed = await self._retry_while_serving(self._find_container)
-        if observed is not None and observed.state is not State.CREATED:
-            self._message = MESSAGES[TaskState.RUNNING]
-            self._lacks_networks = self._networks.running is None
-            if observed.state is State.RUNNING and not self._lacks_networks:
-                await self._resume(observed)
-            return True
-        self._is_new = True
+    async def _start(self, leftover: Observed | None) -> None:
+        """Start a new container, or end the task. ``leftover`` is one that has never started."""
+        self._enter(Phase.PREPARING)
         state = self.task.status.state
         if TaskState.STARTING <= state < TaskState.COMPLETE:
-            reason = explain_absence(self.task.status, observed)
-            await self._end_unstarted(TaskState.FAILED, reason)
-            return False
+            await self._end_unstarted(TaskState.FAILED, explain_absence(self.task.status, leftover))
+            return
         if self._networks.running is None:
             await self._unless_stopping(self._networks.started())
-        if observed is not None:
+        if leftover is not None:
             await self._delete_container()  # an earlier agent may have left it half set up
         if state >= TaskState.COMPLETE:
-            return False
+            self._enter(Phase.ENDED)
+            return
         if not self._should_stop and not await self._prepare():
-            return False
+            return
         await self._changes.until(
-            lambda: self.task.desired_state >= TaskState.RUNNING or self.removed
+            lambda: self.task.desired_state >= TaskState.RUNNING or self._is_written_off
         )
         await self._unless_stopping(self._strays_stopped())
         if self._should_stop:
             await self._end_unstarted(TaskState.SHUTDOWN)
-            return False
+            return
         try:
             await self._networks.require().clients.add_task(self.task)
             await self.container.connect()
         except SwarmError as error:
             await self._reject(error)
-            return False
-        self._report(TaskState.STARTING)
+            return
+        self._reporter.report(TaskState.STARTING)
         try:
             await self.container.start()
         except CommandError as error:
             await self._end(TaskState.FAILED, str(error))
-            return False
-        self._message = MESSAGES[TaskState.RUNNING]  # Kept even if the task ends at once.
-        return True
+            return
+        self._reporter.note_start()
+        self._enter(Phase.STARTING)
+
+    async def _adopt(self, observed: Observed) -> None:
+        """Take over a container that an earlier agent has started, as far as the networks allow."""
+        self._reporter.note_start()
+        is_online = self._networks.running is not None
+        if is_online:
+            self._enter(Phase.RESUMING)
+            if observed.state is State.RUNNING:
+                is_online = await first_of(self._resume(observed), self._data_plane_stalled()) == 0
+        is_running = self._reporter.state is TaskState.RUNNING
+        if is_online:
+            self._enter(Phase.RUNNING if is_running else Phase.STARTING)
+        elif is_running:
+            self._enter(Phase.RUNNING_OFFLINE)
+        elif self._backend.stage() is Stage.SERVING:  # The earlier agent's report was lost.
+            self._enter(Phase.RUNNING_OFFLINE)
+            self._report_running()
+        else:
+            self._enter(Phase.STARTING_OFFLINE)
 
     async def _resume(self, observed: Observed) -> None:
         """Take over the endpoints and ports of a container that an earlier agent has started."""
@@ -360,6 +409,17 @@ class ServiceTask:
         clients = self._networks.require().clients
         await self._retry_while_serving(lambda: clients.add_task(self.task, is_running=True))
         await self.container.resume()
+
+    async def _data_plane_stalled(self) -> None:
+        """Wait until the data plane is stalled. Work that does not need it gets a head start."""
+        await asyncio.sleep(STALL_POLL)
+        while not self._networks.require().is_stalled:
+            await next_poll(STALL_POLL)
+
+    async def _networks_working(self) -> None:
+        networks = await self._networks.started()
+        while networks.is_stalled:
+            await next_poll(STALL_POLL)
 
     async def _find_container(self) -> Observed | None:
         """Return the state of a container that an earlier agent created for this task, if any.
@@ -372,24 +432,31 @@ class ServiceTask:
             )
         return None
 
-    async def _strays_stopped(self) -> None:
-        """Wait until the service's replaced tasks on this node have stopped.
-
-        They would use the same volumes and host ports as this task.
-        """
+    def _strays(self) -> list[ServiceTask]:
+        """Return the service's replaced tasks on this node that may still run."""
         name = self.task.service_annotations.name  # the service may have been created again
-        for other in list(self._others()):
+        strays = []
+        for other in self._others():
             # A task that was found in the runtime has only the ID of its service.
             has_same_id = other.task.service_id == self.task.service_id
-            is_related = has_same_id or other.task.service_annotations.name == name
-            while is_related and other.is_stray.value:
-                await other.is_stray.changed()
+            if other.is_stray and (has_same_id or other.task.service_annotations.name == name):
+                strays.append(other)
+        return strays
+
+    async def _strays_stopped(self) -> None:
+        """Wait for the service's strays, which would use the same volumes and host ports."""
+        while strays := self._strays():
+            await strays[0].settled()
+
+    async def settled(self) -> None:
+        """Wait until the task is not a stray."""
+        await self._changes.until(lambda: not self.is_stray)
 
     async def _prepare(self) -> bool:
         """Pull the image and create the container, or reject the task and return False."""
-        self._report(TaskState.ACCEPTED)
+        self._reporter.report(TaskState.ACCEPTED)
         try:
-            self._report(TaskState.PREPARING)
+            self._reporter.report(TaskState.PREPARING)
             if not await self._unless_stopping(self.container.fetch()):
                 return True
             await self.container.create()
@@ -397,10 +464,10 @@ class ServiceTask:
             await self._reject(error)
             return False
         observed = self.container.observed
-        self._warnings = list(observed.warnings) if observed else []
-        for warning in self._warnings:
+        self._reporter.warnings = list(observed.warnings) if observed else []
+        for warning in self._reporter.warnings:
             log.warning("task.engine_warning", task=self.task.id, text=warning)
-        self._report(TaskState.READY)
+        self._reporter.report(TaskState.READY)
         return True
 
     async def _reject(self, error: SwarmError) -> None:
@@ -417,30 +484,15 @@ class ServiceTask:
         """Serve until the task ends, repeating the readiness checks after each restart."""
         while True:
             try:
-                if not self._lacks_networks:
+                if self.phase not in OFFLINE:
                     await self._unless_stopping(self._become_healthy())
                 return await self._finish()
             except ContainerRestartedError:
                 log.info("task.restarted", task=self.task.id)
 
     async def _become_healthy(self) -> None:
-        await first_of(self.container.healthy(), self._report_failing_checks())
-        observed = self.container.observed
-        if observed is not None and observed.healthy:
-            self._healthy_at = time.monotonic_ns()
-
-    async def _report_failing_checks(self) -> None:
-        """Show in the status of a starting task why its health check fails, until cancelled."""
-        intervals = Backoff(*HEALTH_REPORT_SECONDS)
-        reported = ""
-        while True:
-            await asyncio.sleep(intervals.failed())
-            observed = self.container.observed
-            output = "" if observed is None else observed.health_output
-            if output and output != reported and self._state is TaskState.STARTING:
-                reported = output
-                self._report(TaskState.STARTING, output)
-                self._message = MESSAGES[TaskState.RUNNING]  # See _start().
+        await first_of(self.container.healthy(), self._reporter.report_failing_checks())
+        self._reporter.note_health()
 
     async def _announce(self, ended: asyncio.Future[None]) -> None:
         """Announce a healthy task's names, make it a backend once it listens, and report it.
@@ -451,7 +503,7 @@ class ServiceTask:
         loop = asyncio.get_running_loop()
         began = loop.time()
         is_reported = False
-        is_health_reported = self._state is not TaskState.STARTING
+        is_health_reported = self.phase is Phase.RUNNING
 
         def is_well() -> bool:
             observed = self.container.observed
@@ -472,17 +524,18 @@ class ServiceTask:
                 break
             if not is_reported and is_well() and self._backend.is_like_portless_peers():
                 self._backend.announce_portless()
-                self.report_container()
+                self._enter(Phase.RUNNING)
+                self._report_running()
                 is_reported = True
             is_slow = loop.time() - began >= self._timing.health_report
             if is_slow and not (is_reported or is_health_reported) and is_well():
-                self._report(TaskState.STARTING)
-                self._message = MESSAGES[TaskState.RUNNING]  # See _start().
+                self._reporter.report(TaskState.STARTING)
                 is_health_reported = True
             self._backend.announce_names()
             await self._changes.changed(self._timing.poll)  # the kernel does not report a listen()
         if is_well() and not is_reported:
-            self.report_container()
+            self._enter(Phase.RUNNING)
+            self._report_running()
 
     async def _finish(self) -> None:
         """Serve until the command exits, becomes unhealthy, or is shut down by the manager."""
@@ -502,6 +555,7 @@ class ServiceTask:
             if unhealthy:  # the command still runs
                 ended = asyncio.get_running_loop().create_future()
             if stopping or unhealthy:
+                self._enter(Phase.STOPPING)
                 with self._cleaning_up():
                     await self._backend.drain(ended)
                 problem = await self._stop()
@@ -520,6 +574,7 @@ class ServiceTask:
                 cause = f"task: non-zero exit ({code}): {cause}"
             await self._end(TaskState.FAILED, f"{cause}\n{output}".strip(), TaskReason.UNHEALTHY)
         else:
+            self._enter(Phase.CLEANING_UP)
             self._backend.withdraw()
             self.report_container()
             with self._cleaning_up():
@@ -527,8 +582,8 @@ class ServiceTask:
 
     async def _keep_announced(self, ended: asyncio.Future[None]) -> None:
         """Announce the task, and then changes to its labels and sockets, until cancelled."""
-        if self._lacks_networks:
-            await self._networks.started()
+        if self.phase in OFFLINE:
+            await self._networks_working()
             raise ResumeAgainError
         await self._announce(ended)
         rechecks = Backoff(self._timing.poll, self._timing.recheck)
@@ -563,64 +618,23 @@ class ServiceTask:
         observed = self.container.observed
         if observed is None or observed.state is State.CREATED:
             return
+        if not observed.message:  # Otherwise, the runtime may have failed to start the command.
+            self._reporter.note_start()
         if observed.state is State.RUNNING:
-            known = self.task.status.container
-            process = observed.container_id, observed.pid
-            is_other = known is not None and (known.container_id, known.pid) != process
-            # After a restart of the agent, managers know it already.
-            is_news = self.task.status.state is not TaskState.RUNNING or is_other
-            if is_news and (
-                self._backend.stage() is not Stage.STARTING or self._backend.is_portless
-            ):
-                self._report(TaskState.RUNNING)
+            self._report_running()
         elif self._stop_signal.was_sent:
-            self._report(TaskState.SHUTDOWN)
+            self._reporter.report(TaskState.SHUTDOWN)
         else:
-            self._report(*outcome_of(observed))
+            self._reporter.report(*outcome_of(observed))
 
-    def _run_time(self) -> int | None:
-        """Return for how many nanoseconds a task that has never listened has been healthy.
-
-        Such a task is reported as running late or never, so managers cannot measure this.
-        """
-        if self._healthy_at is None or not self._backend.may_be_portless:
-            return None
-        return time.monotonic_ns() - self._healthy_at
-
-    def _report(
-        self,
-        state: TaskState,
-        err: str = "",
-        *,
-        reason: TaskReason | None = None,
-        has_container: bool = True,
-    ) -> None:
-        observed = self.container.observed if has_container else None
-        container = container_status(observed) if state >= TaskState.STARTING else None
-        ports = () if observed is None else observed.ports
-        attachments = self._backend.attachments() if state < TaskState.COMPLETE else []
-        for attachment in attachments:
-            ports += tuple(port_config(text, PublishMode.HOST) for text in attachment.published)
-        self._state = state
-        self._message = MESSAGES.get(state, self._message)
-        # Managers read from a failed task's exact message whether it has run.
-        warnings = () if state is TaskState.FAILED else self._warnings
-        now = time.time_ns()
-        healthy_at = self._healthy_at
-        if healthy_at is not None:
-            healthy_at += now - time.monotonic_ns()
-        if reason is None and state is TaskState.FAILED:
-            has_run = self._message == MESSAGES[TaskState.RUNNING]
-            reason = TaskReason.RUN_FAILED if has_run else TaskReason.START_FAILED
-        status = TaskStatus(
-            timestamp=now,
-            healthy_at=healthy_at,
-            reason=reason or TaskReason.NONE,
-            state=state,
-            message=ENGINE_WARNING.join((self._message, *warnings)),
-            err=err,
-            container=container,
-            port_status=PortStatus(ports=tuple(dict.fromkeys(ports))) if ports else None,
-            run_time=self._run_time() if state is TaskState.COMPLETE else None,
-        )
-        self._session.report(self.task.id, status)
+    def _report_running(self) -> None:
+        """Report a task that is announced as running, unless the managers know its process."""
+        observed = self.container.observed
+        if observed is None or observed.state is not State.RUNNING:
+            return
+        known = self.task.status.container
+        process = observed.container_id, observed.pid
+        is_other = known is not None and (known.container_id, known.pid) != process
+        is_news = self.task.status.state is not TaskState.RUNNING or is_other
+        if is_news and (self._backend.stage() is not Stage.STARTING or self._backend.is_portless):
+            self._reporter.report(TaskState.RUNNING)

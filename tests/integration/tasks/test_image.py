@@ -720,7 +720,7 @@ async def test_the_exit_code_that_a_keeper_could_not_see_is_reported(
         container=ImageContainer(images, task()),
         timing=TaskTiming(),
     )
-    await first_of(service_task.run(), until(lambda: not service_task.is_stray.value))
+    await first_of(service_task.run(), until(lambda: not service_task.is_stray))
     assert [report.state for report in reports] == states
 
 

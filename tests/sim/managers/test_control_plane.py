@@ -73,6 +73,12 @@ def test_tasks_move_whichever_step_of_a_start_hangs():
 
 
 @pytest.mark.long
+def test_a_starting_task_moves_if_the_networks_cannot_start_again():
+    course = start_faults.start_of_task_is_interrupted
+    seeds.run(partial(scenario.simulate, course=course), range(0, 9, 3))
+
+
+@pytest.mark.long
 def test_networks_that_start_again_forget_the_names_of_ended_tasks():
     scenario.simulate(3, start_faults.running_networks_fail)
 

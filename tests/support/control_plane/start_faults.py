@@ -1,5 +1,6 @@
 """Courses in which a daemon's start hangs, or has to be repeated."""
 
+import itertools
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -7,6 +8,7 @@ from agent.dataplane.drivers import hardened_port
 from agent.linux import privileges
 from support.control_plane import daemon_faults as faults
 from support.control_plane import rules
+from swarm.model import NodeAvailability, TaskState
 
 
 def can_rewrite_headers():
@@ -78,5 +80,91 @@ def running_networks_fail(world):
     faults.repair_kernel(world, host)
 
 
-COURSES = {start_hangs: 6, engine_hangs_while_networks_cannot_start: 1, running_networks_fail: 1}
+_MOMENTS = {
+    "assigned": lambda _: True,
+    "created": bool,
+    "started": lambda containers: any(container.is_alive for container in containers),
+}
+_OBSTACLES = (
+    ("restart", "kernel refuses"),
+    ("restart", "kernel hangs"),
+    ("data plane ends", "kernel refuses"),
+    ("restart", "engine hangs"),
+    ("restart", "kernel refuses", "engine hangs"),
+    ("kernel hangs", "engine hangs"),
+    ("kernel hangs",),
+    ("engine hangs",),
+    ("restart",),
+    ("data plane ends",),
+)
+INTERRUPTIONS = list(itertools.product((False, True), _OBSTACLES, reversed(_MOMENTS)))
+"""Whether the node is drained, what goes wrong, and how far the task's start has come."""
+
+
+def start_of_task_is_interrupted(world):
+    """A service's only task must serve or move. Consecutive seeds try consecutive interruptions."""
+    is_drained, obstacles, moment = INTERRUPTIONS[world.seed % len(INTERRUPTIONS)]
+    host = faults.busy_worker(world)
+    world.journal.info("TROUBLE", host=host, moment=moment, what=obstacles, drained=is_drained)
+    _assign_slow_task(world, host, "slow", _MOMENTS[moment])
+    if "restart" in obstacles:
+        if "engine hangs" in obstacles and moment != "assigned":
+            # Without its engine, a new daemon knows a container only from the task's status.
+            world.require_within(1, lambda: world.tasks("slow")[0].status.container, step=0.001)
+        host.agent.kill()
+        world.run(1)
+    if "data plane ends" in obstacles:
+        host.kernel.end_dataplane()
+    if "kernel refuses" in obstacles:
+        host.kernel.calls.failure_rate = 1
+    if "kernel hangs" in obstacles:
+        host.kernel.calls.hang()
+    if "engine hangs" in obstacles:
+        host.engine.calls.hang()
+    if "restart" in obstacles:
+        host.agent.start()
+    for name in world.hosts:
+        world.set_availability(name, NodeAvailability.ACTIVE)
+    if is_drained:
+        world.rules.drained.add(host.name)
+        world.set_availability(host.name, NodeAvailability.DRAIN)
+
+    def serves():
+        running = world.tasks("slow", TaskState.RUNNING)
+        return any(not is_drained or task.node_id != host.name for task in running)
+
+    world.require_within(
+        rules.WITHOUT_DRIVER + rules.REPLACEMENT, serves, rules.STUCK_START, step=1
+    )
+    faults.repair_kernel(world, host)
+    world.set_availability(host.name, NodeAvailability.ACTIVE)
+
+
+def _assign_slow_task(world, host, name, has_progressed):
+    """Create a service whose task is slow to listen, and run until its start has progressed."""
+    for other in world.hosts:
+        if other != host.name:
+            world.set_availability(other, NodeAvailability.PAUSE)
+    world.create(world.hosts["n1"], name, networks=[rules.NETWORK])
+
+    def containers():
+        known = host.engine.containers.values()
+        return [each for each in known if each.task.service_annotations.name == name]
+
+    def is_due():
+        return world.tasks(name) and has_progressed(containers())
+
+    world.require_within(20, is_due, step=0.001)
+    for container in containers():
+        if container.is_alive:
+            container.listens_at = world.clock.now + 2500
+            world.run(world.rng.choice((0, 1)))
+
+
+COURSES = {
+    start_hangs: 6,
+    engine_hangs_while_networks_cannot_start: 1,
+    running_networks_fail: 1,
+    start_of_task_is_interrupted: 2,
+}
 """These courses need only one manager. The numbers are their weights."""

@@ -42,6 +42,7 @@ from swarm.model import (
     Network,
     NetworkAttachment,
     PortConfig,
+    PublishMode,
     Task,
     TaskReason,
     TaskSpec,
@@ -731,6 +732,141 @@ async def test_a_task_that_would_not_be_replaced_waits_for_the_networks(world, w
         world.networks.is_stalled = True
         await start_networks(world)
     assert world.session.states == RAN
+
+
+async def leave_behind(world, monkeypatch, state, **changes):
+    """Run an agent until a task has a state, which the next agent then gets from the managers."""
+    wanted = TaskState.READY if state == "READY" else TaskState.RUNNING
+    polls = Polls(world, monkeypatch, listen=3600)
+    polls.versions = {4} if state == "RUNNING" else set()
+    async with world.start():
+        world.assign(task(desired_state=wanted, **changes))
+        await world.reached(state)
+        await until(lambda: state == "READY" or polls.count)
+    world.assign(task(status=world.session.log[-1], **changes))
+    if state == "READY":
+        world.session.log.clear()  # The next agent prepares it again.
+    monkeypatch.setitem(globals(), "FAST", replace(FAST, poll=0.5))
+    return polls
+
+
+@pytest.fixture(params=["failing", "hanging", "stalled"])
+def break_networks(request, world, virtual_clock, monkeypatch):
+    """A function that breaks the networks of the next agent, and returns one that repairs them."""
+
+    async def attach_later(*arguments):
+        await until_repaired()
+        return await FakeNetworks.attach_task(world.networks, *arguments)
+
+    async def until_repaired(*_):
+        await repaired.wait()
+
+    def repair():
+        world.networks.is_stalled = False
+        world.host.networks.set_running(world.networks)
+        repaired.set()
+
+    def damage():
+        if request.param == "stalled":
+            world.networks.is_stalled = True
+            world.networks.attach_task = attach_later
+            monkeypatch.setattr(ProcessContainer, "resume", until_repaired)
+        else:
+            world.host.networks = CurrentNetworks()
+            world.host.networks.waiting_for("the data plane")
+            world.host.networks.set_failure("refused" if request.param == "failing" else "")
+        return repair
+
+    repaired = asyncio.Event()
+    return damage
+
+
+PATIENCE = DATAPLANE_TIMEOUT + 10
+
+
+@pytest.mark.parametrize(
+    ("state", "event", "outcome"),
+    [
+        ("READY", "nothing", "SHUTDOWN"),
+        ("READY", "order", "SHUTDOWN"),
+        ("STARTING", "nothing", "SHUTDOWN"),
+        ("STARTING", "order", "SHUTDOWN"),
+        ("STARTING", "exit", "COMPLETE"),
+        ("RUNNING", "nothing", "RUNNING"),
+        ("RUNNING", "order", "SHUTDOWN"),
+        ("RUNNING", "exit", "COMPLETE"),
+    ],
+)
+async def test_no_adopted_task_waits_for_broken_networks(
+    world, monkeypatch, break_networks, state, event, outcome
+):
+    await leave_behind(world, monkeypatch, state)
+    break_networks()
+    if event == "exit" and state == "STARTING":  # Its outcome counts, although it is overdue.
+        world.runtime.end(ID, 0)
+    async with world.start(seconds=3600):
+        await asyncio.sleep(0.1)
+        if event == "order":
+            world.assign(replace(world.session.task("t1"), desired_state=TaskState.SHUTDOWN))
+        elif event == "exit":
+            world.runtime.end(ID, 0)
+        await asyncio.sleep(PATIENCE)
+        assert world.session.log[-1].state.name == outcome
+        is_alive = any(each.state is State.RUNNING for each in world.runtime.list())
+        assert is_alive is (outcome == "RUNNING")
+
+
+@pytest.mark.parametrize("obstacle", ["no managers", "no restart"])
+async def test_a_starting_task_that_nothing_would_replace_outlasts_broken_networks(
+    world, monkeypatch, break_networks, obstacle
+):
+    spec = task().spec
+    if obstacle == "no restart":
+        never = specs_pb2.RestartPolicy(condition=specs_pb2.RESTART_CONDITION_NONE)
+        spec = replace(spec, restart=never.SerializeToString())
+    else:
+        world.session.phase = None
+    polls = await leave_behind(world, monkeypatch, "STARTING", spec=spec)
+    repair = break_networks()
+    async with world.start(seconds=3600):
+        await asyncio.sleep(PATIENCE)
+        polls.versions = {4}
+        repair()
+        await asyncio.sleep(5)
+    assert world.session.states == RAN
+    assert world.events == ["create", "attach", "start", "serving"]
+
+
+async def test_a_serving_task_is_not_given_up_because_its_report_was_lost(
+    world, monkeypatch, virtual_clock
+):
+    await leave_behind(world, monkeypatch, "RUNNING")
+    del world.session.log[-1]
+    world.assign(task(status=world.session.log[-1]))
+    world.networks.is_stalled = True
+    monkeypatch.setattr(ProcessContainer, "resume", lambda _: asyncio.Future())
+    async with world.start():
+        await asyncio.sleep(PATIENCE)
+    assert world.session.states == RAN
+
+
+@pytest.mark.parametrize("needs", ["nothing", "a host port", "a stray's clean-up"])
+async def test_a_task_without_overlays_is_given_up_only_if_it_needs_the_data_plane(
+    world, virtual_clock, needs
+):
+    world.runtime.set_addresses = AsyncMock()
+    new = task(networks=())
+    if needs == "a host port":
+        port = PortConfig(target_port=80, published_port=80, publish_mode=PublishMode.HOST)
+        new = replace(new, endpoint=Endpoint(ports=(port,)))
+        world.networks.clients.add_task = lambda _: asyncio.Future()
+    elif needs == "a stray's clean-up":
+        world.assign(task(id="t0", status=TaskStatus(state=TaskState.ORPHANED)))
+    world.networks.hangs = world.networks.is_stalled = True
+    async with world.start():
+        world.assign(new)
+        await asyncio.sleep(PATIENCE)
+    assert world.session.states[-1] == ("RUNNING" if needs == "nothing" else "SHUTDOWN")
 
 
 async def test_a_brief_failure_of_the_networks_costs_no_task(world, without_networks):

@@ -1,0 +1,84 @@
+"""The phases of a service task on its node, and what follows from each. This module does no I/O.
+
+A task's state is what the managers know. Its phase is what the node is doing about it::
+
+    FINDING -> PREPARING -> STARTING -> RUNNING -> STOPPING -> CLEANING_UP -> ENDED
+       |                       ^           ^                                    ^
+       |-----> RESUMING -------+-----------'                   STRAY -----------'
+       |          v
+       `-----> STARTING_OFFLINE | RUNNING_OFFLINE
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import Final
+
+from swarm.errors import InvariantError
+
+
+class Phase(enum.Enum):
+    """What a node is doing about one of its tasks."""
+
+    FINDING = enum.auto()
+    """Looks for a container that an earlier agent has created."""
+    PREPARING = enum.auto()
+    """Pulls the image, and creates, connects and starts a new container."""
+    RESUMING = enum.auto()
+    """Takes over the endpoints and ports of a container that an earlier agent has started."""
+    STARTING = enum.auto()
+    """Waits for the command to become healthy, and to listen."""
+    RUNNING = enum.auto()
+    """Keeps the task announced."""
+    STARTING_OFFLINE = enum.auto()
+    """Follows a command that does not serve yet, and cannot until the networks work."""
+    RUNNING_OFFLINE = enum.auto()
+    """Follows a command that serves, but whose endpoints it cannot take over yet."""
+    STOPPING = enum.auto()
+    """Drains the task and stops its command."""
+    CLEANING_UP = enum.auto()
+    """Disconnects the container of a command whose end has been reported."""
+    STRAY = enum.auto()
+    """Stops and disconnects a container whose task has ended for the managers, or is lost."""
+    ENDED = enum.auto()
+    """Has no command to follow, and waits for the managers to remove the task."""
+
+    def to(self, successor: Phase) -> Phase:
+        """Return ``successor``, or raise InvariantError if it cannot follow this phase."""
+        if successor is not self and successor not in _SUCCESSORS[self]:
+            raise InvariantError(f"a task cannot go from {self.name} to {successor.name}")
+        return successor
+
+
+OFFLINE: Final = frozenset({Phase.STARTING_OFFLINE, Phase.RUNNING_OFFLINE})
+"""The phases that only report exits and obey orders. Working networks start a new adoption."""
+
+BLOCKED_BY_STALL: Final = frozenset({Phase.PREPARING, Phase.STARTING_OFFLINE})
+"""The phases in which a task neither serves nor gets further while the networks are stalled."""
+
+BEFORE_CONNECTION: Final = BLOCKED_BY_STALL | {Phase.FINDING, Phase.RESUMING}
+"""The phases in which a stall blocks a task, and those that lead to them."""
+
+HOLDS_NOTHING: Final = frozenset({Phase.PREPARING, Phase.ENDED})
+"""The phases in which no command has volumes or host ports that another task has to wait for."""
+
+WINDING_DOWN: Final = frozenset({Phase.STOPPING, Phase.CLEANING_UP, Phase.STRAY, Phase.ENDED})
+"""The phases from which a task never serves again."""
+
+_INTERRUPTIONS: Final = frozenset({Phase.STOPPING, Phase.STRAY})
+"""An order or an error stops a task, and a lost engine or a stall makes it a stray."""
+
+_SUCCESSORS: Final[Mapping[Phase, frozenset[Phase]]] = {
+    Phase.FINDING: _INTERRUPTIONS | OFFLINE | {Phase.PREPARING, Phase.RESUMING},
+    Phase.PREPARING: _INTERRUPTIONS | {Phase.STARTING, Phase.CLEANING_UP, Phase.ENDED},
+    Phase.RESUMING: _INTERRUPTIONS | OFFLINE | {Phase.STARTING, Phase.RUNNING},
+    Phase.STARTING: _INTERRUPTIONS | {Phase.RUNNING, Phase.CLEANING_UP},
+    Phase.RUNNING: _INTERRUPTIONS | {Phase.CLEANING_UP},
+    Phase.STARTING_OFFLINE: _INTERRUPTIONS | {Phase.CLEANING_UP},
+    Phase.RUNNING_OFFLINE: _INTERRUPTIONS | {Phase.CLEANING_UP},
+    Phase.STOPPING: _INTERRUPTIONS | {Phase.CLEANING_UP},
+    Phase.CLEANING_UP: _INTERRUPTIONS | {Phase.ENDED},
+    Phase.STRAY: frozenset({Phase.ENDED}),
+    Phase.ENDED: _INTERRUPTIONS,  # The container of an unstarted task is deleted in this phase.
+}

@@ -1,0 +1,113 @@
+"""Builds the statuses of a service task, and sends them to the managers."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+from agent.networks.attachment import port_config
+from agent.session.service import Session
+from agent.tasks.backend import Backend
+from agent.tasks.container import Observed, TaskContainer
+from agent.tasks.status import MESSAGES, container_status
+from swarm.compat_messages import split_warnings
+from swarm.contract import ENGINE_WARNING
+from swarm.model import PortStatus, PublishMode, Task, TaskReason, TaskState, TaskStatus
+from swarm.util.backoff import Backoff
+
+HEALTH_REPORT_SECONDS: Final = (2.0, 120.0)
+"""First and final interval between reports of a failing health check, which managers store."""
+
+
+class Reporter:
+    """Reports one task's status, and remembers what later statuses have to repeat.
+
+    Attributes:
+        state: the state that was last reported, by this agent or an earlier one.
+        warnings: the engine's warnings about the container.
+    """
+
+    def __init__(
+        self, task: Task, session: Session, container: TaskContainer, backend: Backend
+    ) -> None:
+        self._task_id = task.id
+        self._session = session
+        self._container = container
+        self._backend = backend
+        self.state = task.status.state
+        self._message, self.warnings = split_warnings(task.status.message)
+        self._has_run = self.state is TaskState.RUNNING
+        self._healthy_at: int | None = None  # On the monotonic clock, in nanoseconds.
+
+    def note_start(self) -> None:
+        """Record that the command has started, so that a failure is not one of its start."""
+        self._has_run = True
+
+    def note_health(self) -> None:
+        """Record the time if the container is healthy. One without a health check always is."""
+        observed = self._container.observed
+        if observed is not None and observed.healthy:
+            self._healthy_at = time.monotonic_ns()
+
+    async def report_failing_checks(self) -> None:
+        """Show in the status of a starting task why its health check fails, until cancelled."""
+        intervals = Backoff(*HEALTH_REPORT_SECONDS)
+        reported = ""
+        while True:
+            await asyncio.sleep(intervals.failed())
+            observed = self._container.observed
+            output = "" if observed is None else observed.health_output
+            if output and output != reported and self.state is TaskState.STARTING:
+                reported = output
+                self.report(TaskState.STARTING, output)
+
+    def report(
+        self,
+        state: TaskState,
+        err: str = "",
+        *,
+        reason: TaskReason = TaskReason.NONE,
+        has_container: bool = True,
+    ) -> None:
+        """Report a state. The default ``reason`` of a failure says whether the command has run."""
+        observed = self._container.observed if has_container else None
+        self.state = state
+        self._message = MESSAGES.get(state, self._message)
+        if state is TaskState.FAILED:
+            reason = reason or (TaskReason.RUN_FAILED if self._has_run else TaskReason.START_FAILED)
+        now = time.time_ns()
+        healthy_for = self._healthy_for()
+        # Compatibility with 0.9: its managers know the run time only from this field.
+        is_timed = state is TaskState.COMPLETE and self._backend.may_be_portless
+        status = TaskStatus(
+            timestamp=now,
+            state=state,
+            message=self._full_message(),
+            err=err,
+            container=container_status(observed) if state >= TaskState.STARTING else None,
+            port_status=self._port_status(observed),
+            run_time=healthy_for if is_timed else None,
+            healthy_at=None if healthy_for is None else now - healthy_for,
+            reason=reason,
+        )
+        self._session.report(self._task_id, status)
+
+    def _healthy_for(self) -> int | None:
+        """Return the nanoseconds since the task became healthy, or None if it never has."""
+        if self._healthy_at is None and self._has_run:  # Nothing has waited for its health.
+            self.note_health()
+        return None if self._healthy_at is None else time.monotonic_ns() - self._healthy_at
+
+    def _full_message(self) -> str:
+        if self.state is not TaskState.FAILED:
+            return ENGINE_WARNING.join((self._message, *self.warnings))
+        # Compatibility with 0.9 and earlier: this exact message tells them that the task has run.
+        return MESSAGES[TaskState.RUNNING] if self._has_run else self._message
+
+    def _port_status(self, observed: Observed | None) -> PortStatus | None:
+        ports = () if observed is None else observed.ports
+        attachments = self._backend.attachments() if self.state < TaskState.COMPLETE else []
+        for attachment in attachments:
+            ports += tuple(port_config(text, PublishMode.HOST) for text in attachment.published)
+        return PortStatus(ports=tuple(dict.fromkeys(ports))) if ports else None
