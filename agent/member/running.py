@@ -77,9 +77,6 @@ FIRST_ENGINE_TIMEOUT: Final = 3.0
 NETWORKS_RETRY: Final = (1.0, 30.0)
 """Initial and maximum delay before restarting failed networks or tasks, in seconds."""
 
-RUNNER_PAUSE: Final = 1.0
-"""Seconds between two task runners, in which a new session brings the tasks' current states."""
-
 GOSSIP_RETRY: Final = 5.0
 DETACH_TIMEOUT: Final = 5.0
 
@@ -416,10 +413,11 @@ class RunningMember:
         async with asyncio.TaskGroup() as group:
             group.create_task(images.run())
             while True:
+                await self.session.refresh_tasks()
                 self._tasks = self._parts.task_runner(host, self._runtime)
                 self._runner = group.create_task(self._tasks.run())
                 await asyncio.wait([self._runner])
-                await asyncio.sleep(RUNNER_PAUSE)
+                await self._networks.stopped()
 
     def _tasks_failed(self, error: SwarmError) -> None:
         if self._is_joining:

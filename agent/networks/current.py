@@ -121,6 +121,10 @@ class CurrentNetworks:
         await self._changes.until(lambda: self.running)
         return self.require()
 
+    async def stopped(self) -> None:
+        """Wait until the networks do not run."""
+        await self._changes.until(lambda: self.running is None)
+
     async def settled(self) -> None:
         """Wait until the networks run, or their start has failed or stalled."""
         await self._changes.until(lambda: self.running or self._is_troubled)

@@ -6,6 +6,7 @@ it. A gap cannot be filled within the stream, so it ends the session.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from agent.session.events import (
@@ -70,6 +71,13 @@ class Assignments:
             self.is_complete = True
             events.append(AssignmentsComplete())
         return events
+
+    def advance(self, statuses: Mapping[str, TaskStatus]) -> None:
+        """Give tasks the statuses, by task ID, unless the managers have sent a later state."""
+        for task_id, status in statuses.items():
+            task = self.tasks.get(task_id)
+            if task is not None and status.state >= task.status.state:
+                self.tasks[task_id] = replace(task, status=status)
 
     def _remove(self, task_id: str) -> list[AssignmentEvent]:
         if self.tasks.pop(task_id, None) is None:

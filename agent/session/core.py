@@ -250,6 +250,10 @@ class SessionCore:
             self._starting.discard(task_id)
         self._send_statuses()
 
+    def refresh_tasks(self) -> None:
+        """Give each assigned task the status that this node has last reported."""
+        self.assignments.advance(self._statuses)
+
     def forget(self, task_id: str) -> None:
         """Stop reporting a task."""
         self._statuses.pop(task_id, None)

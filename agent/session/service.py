@@ -236,6 +236,16 @@ class Session:
         self.changed_tasks.add(task_id)
         self._inputs.put_nowait(lambda _: self._core.report(task_id, status))
 
+    async def refresh_tasks(self) -> None:
+        """Wait until the assigned tasks have the statuses that this node has reported so far.
+
+        Managers do not send a task again when only its status changes. This needs no manager.
+        """
+        is_done = asyncio.Event()
+        self._inputs.put_nowait(lambda _: self._core.refresh_tasks())
+        self._inputs.put_nowait(lambda _: is_done.set())
+        await is_done.wait()
+
     def set_candidates(self, peers: tuple[Peer, ...]) -> None:
         """Set nodes that may be managers, to be tried when the known managers do not answer."""
         self._inputs.put_nowait(lambda _: self._core.set_candidates(peers))

@@ -23,6 +23,7 @@ from support.harness import seeds
 from support.lab.releases import PROJECT, V0_7, V0_8, Release
 
 from agent.networks.absent_peers import AbsentPeer
+from agent.session.service import Session
 from manager.dispatcher import keepers
 from manager.process.watchdog import Watchdog
 
@@ -81,6 +82,15 @@ def test_a_starting_task_moves_if_the_networks_cannot_start_again():
 @pytest.mark.long
 def test_networks_that_start_again_forget_the_names_of_ended_tasks():
     scenario.simulate(3, start_faults.running_networks_fail)
+
+
+@pytest.mark.long
+def test_a_new_runner_knows_that_its_tasks_are_running():
+    simulate = partial(scenario.simulate, course=start_faults.running_networks_fail)
+    simulate(0)
+    outdated = patch.object(Session, "refresh_tasks", AsyncMock())
+    with outdated, pytest.raises(AssertionError, match=rules.HEALTHY_STOPPED):
+        seeds.run(simulate, range(10))
 
 
 @pytest.mark.long

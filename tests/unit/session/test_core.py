@@ -107,6 +107,20 @@ def task(task_id: str = "t1", **changes: object) -> Task:
     return replace(Task(id=task_id, node_id="n1", desired_state=TaskState.RUNNING), **changes)  # type: ignore[arg-type]
 
 
+def test_a_refresh_gives_tasks_the_latest_state_that_the_node_or_the_managers_know() -> None:
+    core = opened()
+    orphaned = task("t2", status=TaskStatus(state=TaskState.ORPHANED))
+    tasks = {"t1": task(), "t2": orphaned}
+    assigned = AssignmentsUpdate(complete=True, applies_to="", results_in="1", tasks=tasks)
+    core.on_assignments(core.epoch, assigned, 0.0)
+    core.on_lost(core.epoch, "no manager answers", 1.0)
+    running = TaskStatus(state=TaskState.RUNNING)
+    for task_id in ("t1", "t2", "unassigned"):
+        core.report(task_id, running)
+    core.refresh_tasks()
+    assert core.assignments.tasks == {"t1": task(status=running), "t2": orphaned}
+
+
 def test_registration_opens_the_other_calls() -> None:
     core = make()
     core.start(0.0)
