@@ -7,6 +7,7 @@ import time
 from typing import Final
 
 from agent.networks.attachment import port_config
+from agent.runtime.spec import State
 from agent.session.service import Session
 from agent.tasks.backend import Backend
 from agent.tasks.container import Observed, TaskContainer
@@ -45,9 +46,9 @@ class Reporter:
         self._has_run = True
 
     def note_health(self) -> None:
-        """Record the time if the container is healthy. One without a health check always is."""
+        """Record the time if the container has started, and has no health check or passes it."""
         observed = self._container.observed
-        if observed is not None and observed.healthy:
+        if observed is not None and observed.state is not State.CREATED and observed.healthy:
             self._healthy_at = time.monotonic_ns()
 
     async def report_failing_checks(self) -> None:

@@ -274,9 +274,7 @@ class ServiceTask:
                 await self._delete_container()
             elif observed is not None and not observed.state.over:
                 await self._stop()
-            elif (
-                observed is not None and reason_of(self.task.status) is TaskReason.EXITED_UNATTENDED
-            ):
+            elif observed is not None:
                 await self._report_exit_code()
         except SwarmError as error:
             log.warning("task.leftover", task=self.task.id, reason=str(error))
@@ -286,7 +284,8 @@ class ServiceTask:
 
     async def _report_exit_code(self) -> None:
         """Add the outcome to an exit that a keeper has reported, unless the command was stopped."""
-        if not self._stop_signal.was_sent:
+        is_unattended = reason_of(self.task.status) is TaskReason.EXITED_UNATTENDED
+        if is_unattended and not self._stop_signal.was_sent:
             with contextlib.suppress(ContainerLostError):
                 await self.container.check_exit()
                 self.report_container()
@@ -621,7 +620,8 @@ class ServiceTask:
         if not observed.message:  # Otherwise, the runtime may have failed to start the command.
             self._reporter.note_start()
         if observed.state is State.RUNNING:
-            self._report_running()
+            if self._networks.running is not None:  # Only they know whether it is announced.
+                self._report_running()
         elif self._stop_signal.was_sent:
             self._reporter.report(TaskState.SHUTDOWN)
         else:

@@ -419,6 +419,27 @@ async def test_a_task_that_is_slow_to_listen_reports_its_health_once(world, monk
     assert (failed.reason, failed.message) == (TaskReason.RUN_FAILED, "started")
 
 
+@pytest.mark.parametrize("has_passed", [False, True])
+async def test_a_crash_at_once_says_whether_the_task_was_healthy(world, monkeypatch, has_passed):
+    observed, start = ProcessContainer.observed.fget, ProcessContainer.start
+
+    def observe(container):
+        found = observed(container)
+        return found and replace(found, healthy=has_passed)
+
+    async def crash(container):
+        await start(container)
+        world.runtime.end(ID, 1)
+
+    monkeypatch.setattr(ProcessContainer, "observed", property(observe))
+    monkeypatch.setattr(ProcessContainer, "start", crash)
+    async with world.start():
+        world.assign(task())
+        await world.reached("FAILED")
+    assert world.session.log[-1].reason is TaskReason.RUN_FAILED
+    assert (world.session.log[-1].healthy_at is not None) is has_passed
+
+
 async def test_a_task_that_listens_at_once_reports_its_health_with_running(world, monkeypatch):
     Polls(world, monkeypatch, health_report=0).versions = {4}
     async with world.start():
@@ -814,6 +835,7 @@ async def test_no_adopted_task_waits_for_broken_networks(
         assert world.session.log[-1].state.name == outcome
         is_alive = any(each.state is State.RUNNING for each in world.runtime.list())
         assert is_alive is (outcome == "RUNNING")
+        assert ("RUNNING" in world.session.states) is (state == "RUNNING")
 
 
 @pytest.mark.parametrize("obstacle", ["no managers", "no restart"])
@@ -958,6 +980,7 @@ async def test_an_unhealthy_task_drains_before_it_is_stopped(
         unhealthy.set()
         await world.reached("FAILED")
         assert world.session.log[-1].err.endswith("dockerexec: unhealthy container")
+        assert world.session.log[-1].reason is TaskReason.UNHEALTHY
         assert world.events[-4:] == ["serving", "draining", "stop", "detach"]
         assert world.networks.busy < 1, "stopped before its connections ended"
 
@@ -1052,6 +1075,7 @@ async def test_a_command_that_cannot_be_executed_fails_with_its_exit_code(world:
         status = world.session.log[-1]
         assert status.container is not None
         assert (status.err, status.container.exit_code) == ("serve: not found", 127)
+        assert (status.reason, status.healthy_at) == (TaskReason.START_FAILED, None)
         await asyncio.sleep(0)
         assert "serving" not in world.events
 
