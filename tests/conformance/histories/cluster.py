@@ -105,6 +105,7 @@ class Cluster:
         services = get(self.api, "services")
         tasks = sorted(get(self.api, "tasks"), key=lambda task: task["CreatedAt"])
         self._polled_at = now
+        self._statuses.clear()  # a service that has vanished must not keep its last status
         for service in services:
             spec, update = service["Spec"], service.get("UpdateStatus") or {}
             self._statuses[spec["Name"]] = Status(

@@ -7,7 +7,7 @@ import http.client
 import json
 import socket
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from urllib.parse import quote
 
 from conformance.api import RefusedError
@@ -27,17 +27,21 @@ class Exits:
     def __init__(self, paths: Sequence[str]) -> None:
         self.times: dict[str, float] = {}
         self._paths = paths
+        self._readers: list[Future[None]] = []
 
     @contextlib.contextmanager
     def follow(self) -> Iterator[None]:
         """Fill ``times`` while the context is open."""
         with ThreadPoolExecutor(len(self._paths)) as pool, contextlib.ExitStack() as stack:
             streams = [stack.enter_context(_subscribe(path)) for path in self._paths]
-            readers = [pool.submit(self._read, stream) for stream in streams]
+            self._readers = [pool.submit(self._read, stream) for stream in streams]
             yield
-            for reader in readers:
-                if reader.done():
-                    raise ConnectionError("an engine's events have ended") from reader.exception()
+
+    def check(self) -> None:
+        """Raise an error if exits may be missing, which would hide an outage."""
+        for reader in self._readers:
+            if reader.done():
+                raise ConnectionError("an engine's events have ended") from reader.exception()
 
     def _read(self, stream: http.client.HTTPResponse) -> None:
         for line in stream:

@@ -152,6 +152,7 @@ class _Player:
             if is_settled and command and command.is_running:
                 monitor = self._history.settings.monitor
                 is_settled = command.has_verified(settling.changed_at, monitor)
+        self._cluster.exits.check()
         self._past |= {task.id for task in status.tasks if is_over(task)}
         return Observation(
             version=status.version,
