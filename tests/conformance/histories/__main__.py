@@ -33,7 +33,7 @@ ROUNDS = 4
 def _parse_arguments() -> argparse.Namespace:
     parser = create_parser(__doc__, seeds=300)
     add = parser.add_argument
-    add("--jobs", type=int, default=14, help="histories that run at once on each swarm")
+    add("--jobs", type=int, default=12, help="histories that run at once on each swarm")
     add("--runs", type=int, default=RUNS, help="runs on each swarm for a history that differs")
     options = parser.parse_args()
     if options.runs < RUNS:
