@@ -228,6 +228,12 @@ GAINS = {
         seen([0], "rollback_started", "hangs", version=0),
         KEPT,
     ),
+    "a failed rollback is reported": (
+        then(CRASH, Action.ROLLBACK),
+        seen([], "rollback_paused", "fails", tasks=crashes(1)),
+        seen([], "rollback_completed", "hangs", tasks=crashes(1)),
+        START,
+    ),
     "a repeated failure is reported": (
         then(NO_IMAGE, Action.UNCHANGED),
         KEPT,

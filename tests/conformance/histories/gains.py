@@ -20,7 +20,7 @@ def gains(case: Comparison) -> set[str]:
         better |= {"serving", "runs", "state", "command"}
         if _keeps_release(case):
             better.add("version")
-    if _reports_failure_alone(case):
+    if _reports_failure_alone(case) or _reports_failed_rollback_alone(case):
         better |= {"state", "command"}
     return better
 
@@ -81,3 +81,15 @@ def _reports_failure_alone(case: Comparison) -> bool:
     still_fails = case.before.version == ours.version and not case.is_deployed(ours)
     is_misreported = docker.state in {"", "completed"} and not case.is_deployed(docker)
     return stays_paused and still_fails and is_misreported
+
+
+def _reports_failed_rollback_alone(case: Comparison) -> bool:
+    """Return whether a rollback's task has failed on both swarms, and Docker reports a success."""
+    ours, docker = case.ours, case.docker
+    has_failed = all(
+        not case.is_deployed(seen)
+        and any(task.version == seen.version and task.has_ended for task in seen.tasks)
+        for seen in (ours, docker)
+    )
+    is_reported = (ours.state, ours.command) == ("rollback_paused", "fails")
+    return has_failed and is_reported and docker.state == "rollback_completed"
