@@ -22,6 +22,7 @@ from agent.tasks.one_off import OneOff, OneOffProcess
 from agent.tasks.process import ProcessContainer, found_tasks
 from agent.tasks.secrets import remove_others
 from agent.tasks.spec import workload_id
+from agent.tasks.start_limiter import StartLimiter
 from agent.tasks.stop_signal import StopSignal
 from agent.tasks.task import ServiceTask
 from agent.tasks.timing import TaskTiming
@@ -72,6 +73,7 @@ class TaskRunner:
         self._tasks: dict[str, ServiceTask] = {}
         self._runs: set[asyncio.Task[None]] = set()
         self._adopted = Changes()
+        self._starts = StartLimiter()
         self._is_leaving = False
         self._may_have_strays = False
         self._group = asyncio.TaskGroup()
@@ -265,5 +267,6 @@ class TaskRunner:
             timing=self._timing,
             listening=self._listening,
             others=self._tasks.values,
+            starts=self._starts,
             stop_signal=StopSignal.of_task(self._host.settings.run_dir, task.id),
         )

@@ -36,6 +36,7 @@ from agent.tasks.phase import (
     Phase,
 )
 from agent.tasks.reporter import Reporter
+from agent.tasks.start_limiter import StartLimiter
 from agent.tasks.status import explain_absence, may_give_up, outcome_of
 from agent.tasks.stop_signal import StopSignal
 from agent.tasks.timing import TaskTiming
@@ -60,8 +61,8 @@ log = structlog.get_logger(component="tasks")
 class ServiceTask:
     """Runs one service task, and reports its state changes to the managers.
 
-    ``others`` is a function that returns all service tasks on this node. ``stop_signal`` knows
-    whether a keeper or an earlier daemon has begun to stop the task.
+    ``others`` is a function that returns all service tasks on this node, which share ``starts``.
+    ``stop_signal`` knows whether a keeper or an earlier daemon has begun to stop the task.
 
     :mod:`agent.tasks.phase` describes the phases that a task goes through.
 
@@ -79,6 +80,7 @@ class ServiceTask:
         container: TaskContainer,
         timing: TaskTiming,
         others: Callable[[], Iterable[ServiceTask]] = tuple,
+        starts: StartLimiter | None = None,
         stop_signal: StopSignal | None = None,
         listening: ListeningCheck = listening_versions,
     ) -> None:
@@ -91,6 +93,7 @@ class ServiceTask:
         self.container = container
         self._timing = timing
         self._others = others
+        self._starts = starts or StartLimiter()
         self._changes = Changes()
         self._reporter = Reporter(task, session, container, self._backend)
         self.phase = Phase.STRAY if task.status.state >= TaskState.COMPLETE else Phase.FINDING
@@ -363,7 +366,18 @@ class ServiceTask:
         await self._changes.until(
             lambda: self.task.desired_state >= TaskState.RUNNING or self._is_written_off
         )
-        await self._unless_stopping(self._strays_stopped())
+        try:
+            await self._unless_stopping(self._await_turn())
+            await self._launch()
+        finally:
+            self._starts.release(self.task.id)
+
+    async def _await_turn(self) -> None:
+        await self._starts.acquire(self.task.id)
+        await self._strays_stopped()
+
+    async def _launch(self) -> None:
+        """Connect and start the prepared container, or end the task."""
         if self._should_stop:
             await self._end_unstarted(TaskState.SHUTDOWN)
             return

@@ -29,6 +29,7 @@ from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
 from agent.tasks.runner import CLEANUP_SECONDS, QUIET_CLEANUP_ROUNDS, TaskRunner
 from agent.tasks.spec import spec_digest, workload_id
+from agent.tasks.start_limiter import StartLimiter
 from agent.tasks.task import ServiceTask
 from agent.tasks.timing import TaskTiming
 from agent.watched import ChangedKeys, Changes
@@ -1342,3 +1343,21 @@ async def test_an_assignment_does_not_concern_the_other_tasks(world: RunnerRig) 
             world.assign(task(id="t7", desired_state=TaskState.SHUTDOWN))
             await until(lambda: update.called)
         assert {call.args[1].id for call in update.call_args_list} == {"t7"}
+
+
+async def test_a_task_that_is_stopped_while_it_waits_for_its_turn_never_starts(world, monkeypatch):
+    monkeypatch.setattr("agent.tasks.start_limiter.SLOW_START", 3600)
+    starts = StartLimiter(1)
+    monkeypatch.setattr("agent.tasks.runner.StartLimiter", lambda: starts)
+    await starts.acquire("another")
+    async with world.start():
+        world.assign(task())
+        await world.reached("READY")
+        world.assign(task(desired_state=TaskState.SHUTDOWN))
+        await world.reached("SHUTDOWN")
+        assert "start" not in world.events
+        starts.release("another")
+        for task_id in ("t2", "t3"):  # Each gives its place back.
+            world.session.log.clear()
+            world.assign(task(id=task_id))
+            await world.reached("RUNNING")
