@@ -127,14 +127,16 @@ class Update:
         total = len(members) + len(outdated)
         if not failed or _float32(len(failed) / total) <= self.config.max_failure_ratio:
             return None
-        if self._is_starting_jobs(members, failed, outdated):
+        can_roll_back = self._kind is UpdateKind.UPDATE and self._service.previous_spec is not None
+        rolls_back = can_roll_back and self.config.failure_action == "rollback"
+        # A rollback runs a job in every slot anyway.
+        if not rolls_back and self._is_starting_jobs(members, failed, outdated):
             return None
         last = max((slot.state for slot in failed), key=lambda state: state.settled_at or 0)
         cause = f"due to failure or early termination of task {last.failed_task}"
         state = UpdateState.ROLLBACK_PAUSED if self.is_rollback else UpdateState.PAUSED
         message = f"{self._kind} paused {cause}"
-        can_roll_back = self._kind is UpdateKind.UPDATE and self._service.previous_spec is not None
-        if can_roll_back and self.config.failure_action == "rollback":
+        if rolls_back:
             state = UpdateState.ROLLBACK_STARTED
             message = f"update rolled back {cause}"
         return replace(self._status, state=state, message=message)

@@ -195,6 +195,16 @@ def test_the_rollback_of_a_broken_job_runs_the_old_one_once_in_each_slot(world, 
     assert sorted(runs) == sorted([*range(1, 7)] * 2)
 
 
+def test_a_short_job_that_is_rolled_back_runs_in_each_slot_but_not_twice_in_all(world):
+    deploy_job(world, 12, action="rollback")
+    before = {task.id for task in tasks(world, TaskState.COMPLETE)}
+    job = world.spec("web", replicas=12, behaviour="finishes", condition="none", action="rollback")
+    count_starts(world, job, 60)
+    runs = [task.slot for task in tasks(world, TaskState.COMPLETE) if task.id not in before]
+    assert set(runs) == set(range(1, 13))
+    assert len(runs) < 2 * 12
+
+
 # Completing a rollback
 
 
