@@ -12,7 +12,6 @@ from conformance.container_histories.model import (
     ENGINE,
     MANAGER,
     SOCKETS,
-    WORKER,
     Action,
     Result,
     Step,
@@ -84,8 +83,16 @@ def _keeps_what_docker_loses(case: Difference) -> bool:
     if case.key not in case.implied or case.ours != case.implied[case.key]:
         return False
     if case.key.aspect == "name":
-        return set(case.docker or ()) <= {*(case.ours or ()), UNKNOWN, NO_REPLY}
+        is_incomplete = set(case.docker or ()) <= {*(case.ours or ()), UNKNOWN, NO_REPLY}
+        return is_incomplete or _has_lost_all_bearers(case)
     return case.docker in (None, [NO_REPLY])
+
+
+def _has_lost_all_bearers(case: Difference) -> bool:
+    """Return whether Docker cannot resolve any rightful bearer of a name, and so looks further."""
+    names = [case.key._replace(detail=bearer.partition("/")[0]) for bearer in case.ours or ()]
+    lost = [key for key in names if case.implied.get(key) and not case.docker_facts.get(key)]
+    return bool(names) and lost == names
 
 
 def _inspects_unused_network(case: Difference) -> bool:
@@ -95,14 +102,6 @@ def _inspects_unused_network(case: Difference) -> bool:
 
 def _is_stopped(case: Difference) -> bool:
     return case.docker_facts.get(Key("state", case.key.subject)) in {"created", "exited"}
-
-
-def _drops_unused_network(case: Difference) -> bool:
-    if case.key.subject != WORKER or case.ours:
-        return False
-    shown = case.docker if case.key.aspect == "listed" else [case.docker]
-    is_used = case.key._replace(aspect="members") in case.docker_facts
-    return not is_used and all(network["Scope"] == "swarm" for network in shown)
 
 
 def _describes_stopped_container(case: Difference) -> bool:
@@ -148,11 +147,6 @@ RULES = (
     ),
     Rule(
         "A worker inspects an overlay that it does not use", {"inspected"}, _inspects_unused_network
-    ),
-    Rule(
-        "A worker's last container has left an overlay",
-        {"listed", "inspected"},
-        _drops_unused_network,
     ),
     Rule(
         "A container has not yet run on an overlay",
