@@ -66,6 +66,7 @@ class GatewayBridge:
         self._promised: dict[str, float] = {}  # the times of expiry, by endpoint ID
         self._changes = Changes()
         self._counting = asyncio.Lock()
+        self._is_overflowing = False
 
     async def overflows(
         self, endpoint_id: str, netns: str, options: object, others: Sequence[Attachment]
@@ -84,10 +85,11 @@ class GatewayBridge:
             if not await self._promise(endpoint_id, MAX_PORTS):
                 await _refuse(netns)
             return False
-        if await self._promise(endpoint_id, SHARED_PORTS):
-            return False
-        log.warning("gateway.overflow", endpoint=endpoint_id[:12], text=str(OVERFLOW))
-        return True
+        overflows = not await self._promise(endpoint_id, SHARED_PORTS)
+        if overflows and not self._is_overflowing:
+            log.warning("gateway.overflow", endpoint=endpoint_id[:12], text=str(OVERFLOW))
+        self._is_overflowing = overflows
+        return overflows
 
     def settled(self, endpoint_id: str) -> None:
         """Record that dockerd has taken the port for an endpoint, or never will."""

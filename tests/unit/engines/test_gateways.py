@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from structlog.testing import capture_logs
 
 from agent.engines.gateways import PROMISE_SECONDS, SHARED_PORTS, GatewayBridge, inherited_servers
 
@@ -21,8 +22,10 @@ async def test_containers_that_start_together_fill_exactly_the_shared_ports():
             await asyncio.sleep(0.1)
         bridge.settled(endpoint_id)
 
-    await asyncio.gather(*(start(str(number)) for number in range(100)))
+    with capture_logs() as logs:
+        await asyncio.gather(*(start(str(number)) for number in range(100)))
     assert ports == SHARED_PORTS
+    assert [entry["event"] for entry in logs] == ["gateway.overflow"]
 
 
 async def test_a_port_that_dockerd_never_takes_becomes_free_again():
