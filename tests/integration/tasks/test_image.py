@@ -729,7 +729,9 @@ async def test_a_killed_container_is_not_expected_to_restart(engine, images, mon
     async with running(images) as (_, reports):
         await engine.listening.wait()
         engine.past_events = ["die"]
-        engine.events.put_nowait("kill")
+        with images.engine.events("c1") as events:  # An inspection must not overtake the event.
+            engine.events.put_nowait("kill")
+            await events.get()
         engine.end(137)
         await until(lambda: reports)
         assert (reports[0].state, reports[0].err) == (TaskState.FAILED, "task: non-zero exit (137)")
