@@ -11,6 +11,7 @@ from support.namespaces.overlay import Overlay, Proxy, network_of
 from support.namespaces.port_hosts import REFUSED, SILENT, probe
 
 from agent.gossip.records import EndpointRecord, RestrictedPorts
+from agent.keeper.parking import QUEUE_SIZE
 from swarm import model
 from swarm.settings.balancing import Balancing
 
@@ -275,7 +276,8 @@ def test_a_range_costs_other_services_nothing(site, count):
     is_held = count <= 1024
     site.serve("guarded", "udp", [5060, *numbers], balancing=Balancing(sticky=not is_held))
     assert site.host.count_calls("open", update) < 2 * calls
-    assert count_descriptors() < descriptors + 20 + 3 * count * is_held
+    for_ports = 3 * count + 2 * (count // QUEUE_SIZE)  # The keeper's queues are socket pairs.
+    assert count_descriptors() < descriptors + 20 + for_ports * is_held
     assert f"10000-{numbers[-1]}" in site.node.sh("nft list table inet overswarm-clients")
     assert site.host.listen("late", "udp", NODE, 10001) != is_held
     site.host.settle()
