@@ -34,7 +34,7 @@ TARGETS: Final = {DEPLOY: 1 / 1.25, RUN: 1 / 1.2, IDLE: 1 / 1.2}
 
 
 def run() -> Sequence[Row]:
-    with two_swarms("projects", workers=0) as swarms:
+    with two_swarms("proj", workers=0) as swarms:
         orders = itertools.islice(itertools.cycle((swarms, swarms[::-1])), limited(MIN_ROUNDS))
         rounds = [_round(order) for order in orders]
     rows = []
