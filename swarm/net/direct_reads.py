@@ -156,8 +156,8 @@ class _Connection:
     async def receive(self) -> tuple[str, bytes]:
         read = self._reader.readexactly
         name_size, message_size = _HEADER.unpack(await read(_HEADER.size))
-        name = await read(name_size)
-        return name.decode(), await read(message_size)
+        frame = await read(name_size + message_size)
+        return frame[:name_size].decode(), frame[name_size:]
 
     def close(self) -> None:
         self._writer.transport.abort()

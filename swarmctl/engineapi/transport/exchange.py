@@ -64,7 +64,6 @@ class Exchange:
             self.head = head.without(b"content-length")
         self.keep_alive &= not head.is_http2
         self._parser = parser
-        self._write_lock = asyncio.Lock()
         self.is_request_complete = parser is None
         self.is_response_started = False
         self.is_response_complete = False
@@ -170,16 +169,17 @@ class Exchange:
             self.keep_alive = False
         headers |= self.start_response()
         await self.client.write(_format_head(self.head.protocol, 200, headers))
+        writing = asyncio.Lock()
 
         async def write(data: bytes) -> None:
             if data and is_chunked:
                 data = b"%x\r\n%b\r\n" % (len(data), data)
-            async with self._write_lock:
+            async with writing:
                 await self.client.write(data)
 
         async def wait_for_half_close() -> None:
             await self.client.half_closed.wait()
-            await self._write_lock.acquire()  # End the stream between two chunks.
+            await writing.acquire()  # End the stream between two chunks.
 
         if response.follows:
             await race(response.produce(write), wait_for_half_close())

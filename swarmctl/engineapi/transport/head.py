@@ -70,8 +70,9 @@ class Head(NamedTuple):
 
     def header(self, name: str) -> str:
         """Return the first value of a header, or "". Raise RefusedError unless it is UTF-8."""
+        wanted = name.lower().encode()
         for key, value in self.headers:
-            if key.decode().lower() == name.lower():
+            if key.lower() == wanted:
                 try:
                     return value.decode()
                 except UnicodeDecodeError:

@@ -24,6 +24,7 @@ class Stream:
         self.socket = sock
         self._loop = asyncio.get_running_loop()
         self._unread = b""
+        self._has_yielded = False
 
     @property
     def has_buffered_data(self) -> bool:
@@ -33,10 +34,13 @@ class Stream:
         """Wait for data or EOF, without consuming either."""
         if not self._unread:
             await self._wait(self._loop.add_reader, self._loop.remove_reader)
+            self._has_yielded = True
 
     async def read(self) -> bytes:
         """Return the next bytes, or ``b""`` at EOF. No data is lost if this is cancelled."""
-        await asyncio.sleep(0)  # A peer that always has data must not starve the others.
+        if not self._has_yielded:
+            await asyncio.sleep(0)  # A peer that always has data must not starve the others.
+        self._has_yielded = False
         if self._unread:
             data, self._unread = self._unread, b""
             return data
@@ -66,13 +70,18 @@ class Stream:
             self.socket.shutdown(socket.SHUT_WR)
 
     async def _wait(self, add: Callable[..., object], remove: Callable[[int], object]) -> None:
-        ready = asyncio.Event()
+        ready = self._loop.create_future()
         descriptor = self.socket.fileno()
-        add(descriptor, ready.set)
+        add(descriptor, _resolve, ready)
         try:
-            await ready.wait()
+            await ready
         finally:
             remove(descriptor)
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
 
 
 class Interrupt(asyncio.Event):

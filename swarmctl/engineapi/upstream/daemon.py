@@ -60,7 +60,7 @@ class Daemon:
         self._channel = grpc.aio.insecure_channel(f"unix:{path}", options=grpc_options.client())
         self._daemon_reads = ReadClient(path.parent / DAEMON_READ_SOCKET)
         self._manager_reads = ReadClient(path.parent / MANAGER_READ_SOCKET)
-        self._role_file = path.parent / MANAGER_ROLE_FILE
+        self._role_file = os.fsencode(path.parent / MANAGER_ROLE_FILE)
         self._create_stubs(metadata=())
 
     def _create_stubs(self, metadata: tuple[tuple[str, str], ...]) -> None:
