@@ -339,6 +339,31 @@ async def test_the_graph_marks_refused_connections(browser: Browser) -> None:
     await expect(page.locator(".host").first).to_be_visible()
 
 
+async def test_a_mark_avoids_the_crossing_of_its_arrow_with_another(browser: Browser) -> None:
+    flows = (
+        "c a 80/tcp allowed 9",
+        "c b 80/tcp allowed 9",
+        "a x 80/tcp allowed 9",
+        "a y 80/tcp refused 1",
+        "b x 80/tcp allowed 9",
+        "b y 80/tcp allowed 9",
+    )
+    page = await browser.open(Given(with_flows(sample_state(3, 6), *flows)), GRAPH)
+    await expect(page.locator(".arrow")).to_have_count(len(flows))
+    distances = await page.locator(".arrow .line").evaluate_all(
+        """lines => {
+        const mark = document.querySelector('.arrow .mark')
+        const x = mark.cx.baseVal.value, y = mark.cy.baseVal.value
+        const points = line => Array.from({ length: line.getTotalLength() }, (_, i) => i)
+          .map(i => line.getPointAtLength(i))
+        const distance = line => Math.min(...points(line).map(p => Math.hypot(p.x - x, p.y - y)))
+        return lines.map(line => distance(line) / mark.r.baseVal.value) }"""
+    )
+    own, *others = sorted(distances)
+    assert own < 0.2
+    assert min(others) > 1
+
+
 @pytest.mark.parametrize("seed", range(3))
 async def test_arrows_end_at_their_ports_and_cross_no_card(browser: Browser, seed: int) -> None:
     """Also with cycles, with stacks, and with services that connect to themselves."""

@@ -11,6 +11,9 @@ const MIN_GAP = 56, MAX_GAP = 150 // between columns
 const MIN_WIDTH = 104, MAX_WIDTH = 560, FRAME = 12
 const READABLE = .75, MIN_SCALE = .6 // a graph that would have to be smaller to fit is wrapped, or else scrolls
 const MAX_ROWS = 8, MAX_ARROWS = 150
+const MARK = 9, CLEARANCE = MARK + 3 // the radius of a mark, and its distance from other arrows
+const SPOTS = [.5, .4, .6, .3, .7, .2, .8] // where on a curve a mark may be, in order of preference
+const SAMPLES = 40 // points that stand for a curve
 const compact = new Intl.NumberFormat('en', { notation: 'compact' }).format
 const worst = flows => flows.map(each => each.verdict).reduce((a, b) => severity(b) > severity(a) ? b : a)
 const bySeverity = (a, b) => severity(b.verdict) - severity(a.verdict) || b.count - a.count
@@ -49,8 +52,9 @@ export function drawGraph(model, view) {
   $('arrows').setAttribute('height', (layout.height + 2) * scale)
   if (view.picked !== revealed) $('cards').querySelector('.picked')?.scrollIntoView({ block: 'nearest', inline: 'nearest' })
   revealed = view.picked
-  put($('arrows'), layout.frames.map(each => frame(each, grid)).join('') + arrows.map((each, i) => [each, layout.routes[i]]).sort(([a], [b]) => severity(a.verdict) - severity(b.verdict))
-    .map(([each, lanes]) => arrow(each, lanes, layout.places, grid, !lit.has(each))).join(''))
+  const courses = new Map(arrows.map((each, i) => [each, course(each, layout.routes[i], layout.places, grid)]))
+  put($('arrows'), layout.frames.map(each => frame(each, grid)).join('') + arrows.toSorted((a, b) => severity(a.verdict) - severity(b.verdict))
+    .map(each => arrow(each, courses, !lit.has(each))).join(''))
 }
 
 // Returns the layout that has to shrink least to fit the window, the positions of its columns, and its scale.
@@ -128,31 +132,48 @@ const card = ({ id, name, label, detail, rows }, picked, faded) =>
     <span class="title"><b>${label}</b><span class="soft">${detail}</span></span>${rows.length > 0 && html`<span class="ports">${rows.map(each =>
       html`<span class="port"><span>${each.label}</span><span class="soft">${compact(each.count)}</span></span>`)}</span>`}</button>`
 
-function arrow({ client, server, port, verdict, y }, lanes, places, grid, faded) {
-  const from = places.get(client), to = places.get(server), tip = [grid.left(to.column), to.top + y]
-  const { line, middle } = from === to ? loop(from.top + HEAD / 2, tip) : way(from, lanes, tip, from.column < to.column, grid)
+function arrow(flow, courses, faded) {
+  const { client, server, port, verdict } = flow, { line, tip } = courses.get(flow)
   return html`<g class="arrow ${verdict} ${faded && 'dim'}" data-client="${client}" data-server="${server}" data-port="${port}">
-    <path class="line" d="${line}"/><path class="tip" d="M${tip.join()}l-8 -4v8z"/>${mark(verdict, ...middle)}</g>`
+    <path class="line" d="${line}"/><path class="tip" d="M${tip.join()}l-8 -4v8z"/>${verdict !== 'allowed' && mark(verdict, ...freeSpot(flow, courses))}</g>`
+}
+
+// A mark on a crossing would seem to belong to both arrows. Returns the first spot that is clear of others, or else the clearest.
+function freeSpot(flow, courses) {
+  const others = [...courses].filter(([each]) => each !== flow).flatMap(([, each]) => each.samples)
+  const room = ([x, y]) => Math.sqrt(others.reduce((least, [a, b]) => Math.min(least, (x - a) ** 2 + (y - b) ** 2), CLEARANCE ** 2))
+  return courses.get(flow).spots.map(spot => [spot, room(spot)]).reduce((best, next) => next[1] > best[1] ? next : best)[0]
+}
+
+// Returns an arrow's line and tip, points along its curves, and the spots where its mark may be.
+function course({ client, server, y }, lanes, places, grid) {
+  const from = places.get(client), to = places.get(server), tip = [grid.left(to.column), to.top + y]
+  return { tip, ...from === to ? loop(from.top + HEAD / 2, tip) : way(from, lanes, tip, from.column < to.column, grid) }
 }
 
 // The tasks of a service connect to each other.
-const loop = (start, [x, y]) => ({ line: `M${x} ${start}C${x - MARGIN} ${start} ${x - MARGIN - 4} ${y} ${x - 7} ${y}`, middle: [x - 16, (start + y) / 2 - 4] })
+const loop = (start, [x, y]) =>
+  ({ line: `M${x} ${start}C${x - MARGIN} ${start} ${x - MARGIN - 4} ${y} ${x - 7} ${y}`, samples: [], spots: [[x - 16, (start + y) / 2 - 4]] })
 
-// From the right side of the client, along the lanes, to the left side of the server. The middle is where a mark has room.
+// From the right side of the client, along the lanes, to the left side of the server. A lane always has room for a mark.
 function way(from, lanes, tip, forward, grid) {
   const sides = forward ? [grid.left, grid.right] : [grid.right, grid.left]
   const points = [[grid.right(from.column), from.top + HEAD / 2], ...lanes.flatMap(lane => sides.map(side => [side(lane.column), lane.y])), [tip[0] - 7, tip[1]]]
+  const curves = []
   let line = `M${points[0]}`
   for (let i = 1; i < points.length; i += 2) {
     const [x1, y1] = points[i - 1], [x2, y2] = points[i], isFirst = i === 1, isLast = i === points.length - 1
     const pull = !forward && isFirst ? x1 + MARGIN : !forward && isLast ? x2 - MARGIN + 4 : (x1 + x2) / 2
     line += `C${pull} ${y1} ${pull} ${y2} ${x2} ${y2}${isLast ? '' : `L${points[i + 1]}`}`
+    curves.push(t => [bezier(t, x1, pull, pull, x2), bezier(t, y1, y1, y2, y2)])
   }
-  const [a, b] = lanes.length > 0 ? points.slice(1, 3) : points
-  return { line, middle: [(a[0] + b[0]) / 2, (a[1] + b[1]) / 2] }
+  const samples = curves.flatMap(curve => Array.from({ length: SAMPLES + 1 }, (_, i) => curve(i / SAMPLES)))
+  return { line, samples, spots: lanes.length > 0 ? [[(points[1][0] + points[2][0]) / 2, points[1][1]]] : SPOTS.map(curves[0]) }
 }
 
-const mark = (verdict, x, y) => verdict !== 'allowed' && html`<circle class="mark" cx="${x}" cy="${y}" r="9"/><path class="sign" d="${
+const bezier = (t, a, b, c, d) => (1 - t) ** 3 * a + 3 * (1 - t) ** 2 * t * b + 3 * (1 - t) * t ** 2 * c + t ** 3 * d
+
+const mark = (verdict, x, y) => verdict !== 'allowed' && html`<circle class="mark" cx="${x}" cy="${y}" r="${MARK}"/><path class="sign" d="${
   verdict === 'refused' ? `M${x - 3} ${y - 3}l6 6m0 -6l-6 6` : `M${x} ${y - 4}v4.4m0 3.4v.2`}"/>`
 
 function legend(model, shown, all) {
