@@ -2,6 +2,7 @@
 
 Each swarm has two hosts, and a service with tasks on both. All processes of a host count, except
 for the containers themselves and our API process, which ends after ten minutes without clients.
+A proxy's polls keep that process alive, so a row of its own says what it adds on the manager.
 Memory counts shared pages once for each host, as on a machine of its own. CPU time is the mean of
 one interval, which is the same for both swarms.
 """
@@ -14,12 +15,14 @@ from pathlib import Path
 from typing import Final
 
 from bench.footprint import INTERVAL, SETTLE, cpu_seconds_of, memory_of
+from bench.polls import poll
 from bench.swarms import PEER, SLEEP, Swarm, two_swarms
 from bench.table import Row, progress
 from swarmctl.lab.processes import processes_of
 
 ROLES: Final = ("manager", "worker")
 TASKS: Final = {"manager": 3, "worker": 1}
+POLLS: Final = 100
 ENGINE: Final = ("dockerd", "containerd", "containerd-shim")
 SCAFFOLDING: Final = ("unshare", "nsenter", "sh", "sleep")
 """The programs that hold an engine's namespaces in a lab."""
@@ -43,7 +46,8 @@ def run() -> Sequence[Row]:
         before = {pid: cpu_seconds_of(pid) for pid in names}
         time.sleep(INTERVAL)
         percent = {pid: 100 * (cpu_seconds_of(pid) - before[pid]) / INTERVAL for pid in names}
-        return [row for role in ROLES for row in _rows(role, ours[role], theirs[role], percent)]
+        rows = [row for role in ROLES for row in _rows(role, ours[role], theirs[role], percent)]
+        return [*rows, _api_memory(swarms[0], list(ours["manager"]))]
 
 
 def node_processes(swarm: Swarm, role: str) -> dict[int, str]:
@@ -51,12 +55,24 @@ def node_processes(swarm: Swarm, role: str) -> dict[int, str]:
     names = {}
     for pid in processes_of(swarm.lab.state, swarm.engines[ROLES.index(role)].host):
         name = Path(f"/proc/{pid}/comm").read_text().strip()
-        is_api = b"swarmctl.engineapi" in Path(f"/proc/{pid}/cmdline").read_bytes()
-        if name not in SCAFFOLDING and not is_api:
+        if name not in SCAFFOLDING and not _is_api(pid):
             names[pid] = name
     if missing := set(ENGINE) - set(names.values()):
         raise RuntimeError(f"the {role} has no {', '.join(sorted(missing))}")
     return names
+
+
+def _is_api(pid: int) -> bool:
+    return b"swarmctl.engineapi" in Path(f"/proc/{pid}/cmdline").read_bytes()
+
+
+def _api_memory(swarm: Swarm, others: Sequence[int]) -> Row:
+    """Measure what the API process adds to the manager's other processes, after some polls."""
+    for _ in range(POLLS):
+        poll(swarm.manager)
+    (api,) = filter(_is_api, swarm.processes())
+    added = memory_of([*others, api]) - memory_of(others)
+    return Row(what="manager's API process, memory", value=added / 2**20, unit="MiB")
 
 
 def _rows(
