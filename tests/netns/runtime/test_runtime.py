@@ -470,7 +470,12 @@ async def test_exec_with_a_terminal_has_the_asked_size(
 ) -> None:
     spec = make_spec("sleep", "600")
     await started(runtime, spec)
-    text = await executed(runtime, spec.id, "sh", "-c", "stty size; tty", tty=True, size=(24, 80))
+    # crun sizes the terminal of an exec command from outside, while the command is starting.
+    script = (
+        'for i in $(seq 600); do [ "$(stty size)" = "0 0" ] || break; sleep 0.1; done;'
+        "stty size; tty"
+    )
+    text = await executed(runtime, spec.id, "sh", "-c", script, tty=True, size=(24, 80))
     assert text.startswith("24 80\r\n/dev/pts/")
 
 
