@@ -7,20 +7,14 @@ from functools import cached_property
 
 from manager.cluster.features import lacks
 from manager.cluster.homes import homes_of
-from manager.scheduler.nodes import (
-    NodeChooser,
-    runs_first_release,
-)
+from manager.scheduler.nodes import NodeChooser, runs_first_release
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot, SlotKey
 from manager.scheduler.updates import Update
 from manager.store import View
 from swarm.features import Feature
-from swarm.model import (
-    Service,
-    Task,
-)
+from swarm.model import Service, Task
 from swarm.presence import Presence, presence_of
 from swarm.reports.writers import must_stop_first
 from swarm.settings.local_data import is_sticky

@@ -22,10 +22,7 @@ from manager.scheduler.starts import Starter
 from manager.scheduler.upkeep import Upkeep
 from manager.store import View
 from swarm.docker.jobs import job_size
-from swarm.model import (
-    Node,
-    Service,
-)
+from swarm.model import Node, Service
 
 
 def plan_service(

@@ -21,10 +21,7 @@ from manager.scheduler.context import Context
 from manager.scheduler.residency import Residency, is_gone
 from manager.scheduler.slots import Slot, SlotKey, is_global
 from swarm.docker.jobs import job_size
-from swarm.model import (
-    NodeAvailability,
-    TaskState,
-)
+from swarm.model import NodeAvailability, TaskState
 from swarm.presence import is_disconnected
 from swarm.scheduler.constraints import is_well_formed
 

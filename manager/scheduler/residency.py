@@ -5,23 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from manager.cluster.devices import has_lost_access, why_not_offered
-from manager.cluster.tasks import (
-    is_active,
-    is_started,
-)
+from manager.cluster.tasks import is_active, is_started
 from manager.scheduler.capacity import Capacity
 from manager.scheduler.context import Context
-from manager.scheduler.nodes import (
-    has_lost_engine,
-    runs_first_release,
-)
+from manager.scheduler.nodes import has_lost_engine, runs_first_release
 from manager.scheduler.slots import Slot
-from swarm.model import (
-    Node,
-    NodeAvailability,
-    Task,
-    TaskState,
-)
+from swarm.model import Node, NodeAvailability, Task, TaskState
 from swarm.presence import meaning_of
 from swarm.scheduler.constraints import is_well_formed, satisfies
 from swarm.specs import resources_of

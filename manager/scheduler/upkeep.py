@@ -18,9 +18,7 @@ from manager.cluster.tasks import (
     status_time,
 )
 from manager.scheduler.context import Context
-from manager.scheduler.nodes import (
-    has_engine_outage,
-)
+from manager.scheduler.nodes import has_engine_outage
 from manager.scheduler.phases import Effect
 from manager.scheduler.residency import Residency, shortage
 from manager.scheduler.restarts import (
@@ -31,12 +29,7 @@ from manager.scheduler.restarts import (
     ended_unstarted,
 )
 from manager.scheduler.slots import Slot
-from swarm.model import (
-    Node,
-    SlotState,
-    Task,
-    TaskState,
-)
+from swarm.model import Node, SlotState, Task, TaskState
 from swarm.specs import restart_policy_of
 from swarm.util.durations import SECOND
 
@@ -188,9 +181,11 @@ class Upkeep:
         has_turn = state.paced and Effect.UNDER_WAY in self._update.effects(slot)
         if slot.is_outdated or (is_restored and may_be_running):
             first = self._update.first_state(paced=has_turn or not is_active(head))
+            # A rollback does not wait for the restart delay of the version that it undoes.
+            is_undone = slot.is_outdated and self._update.is_rollback and self._update.is_active
             state = replace(
                 first,
-                start_at=state.start_at,
+                start_at=None if is_undone else state.start_at,
                 evicted_task=state.evicted_task,
                 moved_task=state.moved_task,
             )

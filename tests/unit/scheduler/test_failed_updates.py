@@ -197,6 +197,14 @@ def test_a_rollback_revives_a_slot_unless_it_has_succeeded(world, state, count):
     assert (status(world), len(running(world))) == ("rollback_completed", count)
 
 
+@BOTH_MODES
+def test_an_automatic_rollback_does_not_wait_for_the_restart_delay(world, mode):
+    deploy(world, world.spec("web", mode, 3, delay=60))
+    deploy(world, world.spec("web", mode, 3, behaviour="aborts", action="rollback", delay=60))
+    world.run(20)
+    assert (status(world), revisions(world)) == ("rollback_completed", [0, 0, 0])
+
+
 def test_the_old_task_does_not_push_a_rejection_out_of_the_history(world):
     deploy(world, world.spec("web"))
     world.agents.cut_off.add("n2")
