@@ -88,6 +88,16 @@ def test_the_advice_for_a_pause_allows_for_a_program_that_is_meant_to_finish(wor
     assert ("meant to finish" in findings(world)["update-paused"].fix) is (behaviour == "finishes")
 
 
+def test_a_failure_counts_although_another_task_of_the_last_batch_starts_slowly(world):
+    deploy(world, world.spec("web", "global"))
+    world.agents.cut_off.add("n2")  # It reports nothing, as during a long pull.
+    deploy(world, world.spec("web", "global", behaviour="only on n2", parallelism=0, monitor=3))
+    world.run(10)
+    world.agents.reconnect("n2")
+    world.run(10)
+    assert (status(world), revisions(world)) == ("paused", [0, 0, 1])
+
+
 def test_a_rejected_job_pauses_at_its_first_slot(world):
     for behaviour in ("finishes", "rejected"):
         deploy(world, world.spec("web", replicas=3, behaviour=behaviour, condition="none"))
