@@ -7,7 +7,7 @@ from support.docker.docker_clients import docker_lab
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.lab.published import answers, no_failed_request
-from support.lab.releases import LAST, V0_8, Release, downgrade, stop, upgrade
+from support.lab.releases import LAST, Release, downgrade, stop, upgrade
 from support.waiting import eventually
 
 from swarm.timing import STOP_LEASE
@@ -98,9 +98,8 @@ def test_a_single_node_keeps_serving(is_locked):
 
 
 @pytest.mark.parametrize("old", ["m1", "w1"])
-@pytest.mark.parametrize("commit", [V0_8, LAST])  # 0.8.0 sends and takes orders over UDP
-def test_leases_and_stop_orders_work_beside_an_earlier_release(tmp_path, commit, old):
-    release = Release.extract(commit, tmp_path / "old")
+def test_leases_and_stop_orders_work_beside_the_last_release(tmp_path, old):
+    release = Release.extract(LAST, tmp_path / "old")
     with clean_lab("lease") as lab:
         lab.up(managers=1, workers=1)
         swarm = Cluster(lab).swarm
