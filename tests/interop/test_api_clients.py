@@ -236,7 +236,8 @@ def test_abandoned_streams_are_released(hosts, streams, count, slow_count):
                 processes[process] = growth
         return processes
 
-    abandon_all(4, 1)  # loads modules and opens channels
+    # This loads modules, opens channels, and grows the heaps to what simultaneous streams need.
+    abandon_all(count // 4, slow_count // 4)
     before = usual_resources(hosts)
     abandon_all(count, slow_count)
     eventually(grown, {}, seconds=180)  # idle connections to the engine must expire
