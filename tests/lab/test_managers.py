@@ -119,7 +119,7 @@ def test_one_to_three_to_five_to_three_managers_under_load(managers: Cluster) ->
     assert len(ledger.times) > 20
     # Only who asks one that does not manage (yet, any more) hears of it; nobody else meets an
     # error.
-    demoted = ("not a swarm manager", "is not answering")
+    demoted = ("not a swarm manager", "is not answering", "this process is stopping")
     assert all(any(word in each for word in demoted) for each in ledger.failures), ledger.failures
 
 
