@@ -208,10 +208,17 @@ def test_a_rollback_revives_a_slot_unless_it_has_succeeded(world, state, count):
 
 
 @BOTH_MODES
-def test_an_automatic_rollback_does_not_wait_for_the_restart_delay(world, mode):
-    deploy(world, world.spec("web", mode, 3, delay=60))
-    deploy(world, world.spec("web", mode, 3, behaviour="aborts", action="rollback", delay=60))
-    world.run(20)
+@BOTH_ORDERS
+@pytest.mark.parametrize("behaviour", ["aborts", "rejected", "never healthy", "fails to start"])
+def test_an_automatic_rollback_does_not_wait_for_the_restart_delay(
+    world, mode, start_first, behaviour
+):
+    deploy(world, world.spec("web", mode, 3, delay=200))
+    settings = {"action": "rollback", "delay": 200, "start_first": start_first}
+    deploy(world, world.spec("web", mode, 3, behaviour=behaviour, **settings))
+    world.run(2)
+    world.change_leader()
+    world.run(70)
     assert (status(world), revisions(world)) == ("rollback_completed", [0, 0, 0])
 
 
