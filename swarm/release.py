@@ -13,13 +13,13 @@ import re
 
 from swarm.errors import PreconditionError
 
-VERSION = "0.10.0"
+VERSION = "0.11.0"
 """The version of Overswarm, from which the package metadata is generated.
 
 Reading it from that metadata instead would cost every process 1 MiB.
 """
 
-_OLDEST = {(0, minor): 1 for minor in range(3, 11)}
+_OLDEST = {(0, minor): 1 for minor in range(3, 12)}
 """Maps a (major, minor) release to the oldest minor version that it can share a cluster with.
 
 For a release that is not listed, this is its direct predecessor.

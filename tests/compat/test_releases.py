@@ -24,6 +24,7 @@ from support.lab.releases import (
     V0_6,
     V0_7,
     V0_8,
+    V0_9,
     Release,
     source_of,
     upgrade,
@@ -43,10 +44,11 @@ LOG_FORMATS = {
     V0_6: 4,
     V0_7: 4,
     V0_8: 4,
+    V0_9: 4,
     LAST: 4,
 }
 """The highest log format that the tests make each release write."""
-EARLIER = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8)
+EARLIER = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9)
 """The releases before the last one that have backups."""
 
 SERVER = (
