@@ -109,7 +109,9 @@ def access_to(service: Mapping[str, str]) -> Access:
     """Judge Docker's service by its properties."""
     match service["ActiveState"]:
         case "activating":
-            return Access.STARTING
+            # dockerd has reported that it is ready before systemd runs ExecStartPost.
+            is_ready = service["SubState"] == "start-post" and service["MainPID"] != "0"
+            return Access.ALLOWED if is_ready else Access.STARTING
         case "deactivating":
             return Access.STOPPING
         case "inactive":
@@ -190,9 +192,9 @@ class _Gate:
 
     def _read_service(self) -> None:
         self._asked_at = time.monotonic()
-        properties = ("ActiveState", "MainPID", _BECAME_INACTIVE, _BEGAN_TO_STOP, _EXITED)
+        times = (_BECAME_INACTIVE, _BEGAN_TO_STOP, _EXITED)
         try:
-            (service,) = systemd.show(self.service, *properties)
+            (service,) = systemd.show(self.service, "ActiveState", "SubState", "MainPID", *times)
         except HostError:
             self._access = Access.UNKNOWN
             return
