@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import socket
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
@@ -23,7 +22,7 @@ from agent.engines.detect import EngineVersion, Event
 from agent.engines.facts import data_paths
 from agent.engines.userns import IdMap
 from agent.lifecycle.processes import readable
-from swarm.docker import activation
+from swarm.docker import sockets
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import PreconditionError, UnavailableError
 from swarm.model import EngineDescription, NodeDescription
@@ -138,9 +137,7 @@ class Adapter(ABC):
         This is most of an idle node's traffic with its engine, so it bypasses the HTTP library.
         """
         try:
-            await activation.admit(self.path)
-            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as sock:
-                sock.connect(str(self.path))
+            with await sockets.connect(self.path) as sock:
                 sock.send(_PING)
                 has_answered = await readable(sock.fileno(), within=PING_TIMEOUT)
                 status = sock.recv(_MAX_PONG).partition(b"\r\n")[0] if has_answered else b""

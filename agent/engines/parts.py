@@ -14,7 +14,7 @@ from agent.engines import gateways, links, plugin
 from agent.linux.empty_namespaces import empty_namespaces
 from agent.linux.init_process import InitProcess
 from agent.runtime.watcher import NamespaceCheck
-from swarm.docker import activation
+from swarm.docker import sockets
 
 if TYPE_CHECKING:
     from agent.engines.docker import Docker
@@ -35,7 +35,7 @@ class EngineParts:
     """
 
     load_docker: Callable[[], Awaitable[Callable[[Path], Docker]]] = _load_docker
-    root_of: Callable[[Path], Path] = activation.root_of
+    root_of: Callable[[Path], Path] = sockets.root_of
     serve_driver: Callable[
         [socket.socket, Mapping[str, plugin.Call]], Coroutine[Any, Any, None]
     ] = plugin.serve

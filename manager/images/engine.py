@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
+from swarm.docker import sockets
+from swarm.docker.activation import users_command
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, UnavailableError
 from swarm.images.blobs import CHUNK_BYTES
 from swarm.images.inspection import inspect_image
@@ -114,11 +116,12 @@ class EngineExport:
 
     @contextlib.contextmanager
     def _get(self, path: str, subject: str) -> Iterator[http.client.HTTPResponse]:
-        with socket.socket(socket.AF_UNIX) as sock:
-            self._socket = sock
-            sock.settimeout(SILENCE_SECONDS)
-            if sock.connect_ex(str(self.path)):
-                raise UnavailableError(f"the Docker API at {self.path} is not available")
+        try:
+            with users_command():
+                sock = self._socket = sockets.connect_blocking(self.path, SILENCE_SECONDS)
+        except OSError as error:
+            raise UnavailableError(f"the Docker API at {self.path} is not available") from error
+        with sock:
             try:
                 sock.sendall(f"GET {path} HTTP/1.0\r\nHost: swarm\r\n\r\n".encode())
                 with http.client.HTTPResponse(sock) as response:

@@ -12,8 +12,9 @@ from manager.images.engine import EngineExport
 from swarm.api.overswarm.v1.local_pb2 import InfoRequest
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
+from swarm.docker.sockets import root_of
 from swarm.errors import SwarmError
-from swarm.linux.peers import below, root_of
+from swarm.linux.peers import below
 from swarm.net import grpc_options
 
 AGENT_SECONDS: Final = 2.0

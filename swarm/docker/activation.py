@@ -1,8 +1,8 @@
 """Keeps background work from starting a Docker that the operator has stopped.
 
 ``systemctl stop docker`` leaves ``docker.socket`` listening, and any connection starts the engine
-again, even one that is made while it is still shutting down. So :func:`admit` precedes every
-connection to the engine.
+again, even one that is made while it is still shutting down. So :mod:`swarm.docker.sockets`
+calls :func:`admit` before every connection to the engine.
 
 That is cheap while dockerd holds its listener, which it closes first when it shuts down. Otherwise
 systemd is asked. Podman's service ends whenever it is idle, and is always started on demand.
@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Final
 
 from swarm.errors import HostError
-from swarm.linux import peers, systemd
+from swarm.linux import systemd
 from swarm.util.disk import on_disk
 
 POLL_SECONDS: Final = 0.2
@@ -67,8 +67,8 @@ def users_command(*, enabled: bool = True) -> Iterator[None]:
 
 async def admit(path: Path) -> None:
     """Wait until a connection to an engine is in order. Raise OSError if it is to stay stopped."""
-    while not (gate := _gate(path)).is_open():
-        if not _must_wait(await on_disk(gate.ask)):
+    while not (gate := gate_of(path)).is_open():
+        if not must_wait(await on_disk(gate.ask)):
             return
         await asyncio.sleep(POLL_SECONDS)
 
@@ -76,13 +76,13 @@ async def admit(path: Path) -> None:
 def admit_blocking(path: Path, timeout: float) -> None:
     """Do the same as :func:`admit` outside an event loop, for up to ``timeout`` seconds."""
     deadline = time.monotonic() + timeout
-    while _must_wait(_gate(path).ask()):
+    while must_wait(gate_of(path).ask()):
         if time.monotonic() > deadline:
             raise TimeoutError("Docker is still starting or stopping")
         time.sleep(POLL_SECONDS)
 
 
-def _must_wait(access: Access) -> bool:
+def must_wait(access: Access) -> bool:
     """Return whether a connection has to wait. Raise OSError if it is refused."""
     if _is_users_command.get():
         # The client may be a container, such as a proxy. Its request then ends with it.
@@ -93,16 +93,10 @@ def _must_wait(access: Access) -> bool:
     return access is Access.STARTING
 
 
-def root_of(path: Path) -> Path:
-    """Call :func:`swarm.linux.peers.root_of` for an engine, unless it is to stay stopped.
-
-    This does not wait for a starting Docker, which needs our driver in that directory.
-    """
-    gate = _gate(path)
-    if gate.root is None or not gate.service:  # The result for systemd's socket never changes.
-        _must_wait(gate.ask())
-        gate.root = peers.root_of(path)
-    return gate.root
+async def is_starting(path: Path) -> bool:
+    """Return whether systemd is starting an engine, or will for a connection that waits."""
+    access = await on_disk(gate_of(path).ask)
+    return access is Access.STARTING or (access is Access.STOPPING and _is_users_command.get())
 
 
 def access_to(service: Mapping[str, str]) -> Access:
@@ -123,12 +117,12 @@ def access_to(service: Mapping[str, str]) -> Access:
     return Access.ALLOWED
 
 
-class _Gate:
+class Gate:
     """Decides on the connections to one socket file.
 
     Attributes:
         service: the unit of the Docker that a connection would start, if there is one.
-        root: the last result of :func:`root_of`.
+        root: the last result of :func:`swarm.docker.sockets.root_of`.
     """
 
     def __init__(self, path: Path, status: tuple[int, float]) -> None:
@@ -208,10 +202,11 @@ def moved_socket(usual: Path) -> Path:
     return usual.with_stem(f"{usual.stem}-engine")
 
 
-_gate_of_file = lru_cache(maxsize=8)(_Gate)
+_gate_of_file = lru_cache(maxsize=8)(Gate)
 
 
-def _gate(path: Path) -> _Gate:
+def gate_of(path: Path) -> Gate:
+    """Return the gate of the socket file that is now at a path."""
     status = path.stat()
     return _gate_of_file(path, (status.st_ino, status.st_mtime))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
@@ -9,15 +10,16 @@ from pathlib import Path
 from typing import Any, Final
 
 import aiohttp
+from aiohttp.client_proto import ResponseHandler
 from yarl import URL
 
-from swarm.docker import activation
+from swarm.docker import sockets
 from swarm.errors import SwarmError, UnavailableError
 
 ANSWER_BYTES: Final = 64 << 20
 LINE_BYTES: Final = 1 << 20
 
-_ENDLESS: Final = aiohttp.ClientTimeout(total=None, sock_connect=10.0)
+_ENDLESS: Final = aiohttp.ClientTimeout(total=None)
 
 
 class EngineError(SwarmError):
@@ -33,12 +35,14 @@ class EngineError(SwarmError):
 class _Connector(aiohttp.UnixConnector):
     """Connects to an engine, unless that would undo the operator's stop."""
 
-    async def connect(self, *args: Any, **kwargs: Any) -> aiohttp.connector.Connection:
+    async def _create_connection(self, *_args: Any, **_kwargs: Any) -> ResponseHandler:
         try:
-            await activation.admit(Path(self.path))
+            sock = await sockets.connect(Path(self.path))
         except OSError as error:
             raise aiohttp.ClientConnectionError(error.strerror) from error
-        return await super().connect(*args, **kwargs)
+        loop = asyncio.get_running_loop()
+        _, protocol = await loop.create_unix_connection(lambda: ResponseHandler(loop), sock=sock)
+        return protocol
 
 
 class Engine:

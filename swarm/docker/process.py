@@ -13,7 +13,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from swarm.docker import activation
+from swarm.docker import sockets
 from swarm.errors import HostError
 
 DEFAULT_CONFIG: Final = "/etc/docker/daemon.json"
@@ -33,11 +33,8 @@ def answering_process(path: Path, timeout: float) -> int:
 
     The socket may have been created by another process, such as systemd.
     """
-    activation.admit_blocking(path, timeout)
-    with socket.socket(socket.AF_UNIX) as client:
-        client.settimeout(timeout)
+    with sockets.connect_blocking(path, timeout) as client:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-        client.connect(str(path))
         client.sendall(b"GET /_ping HTTP/1.0\r\n\r\n")
         _, messages, _, _ = client.recvmsg(1024, socket.CMSG_SPACE(_CREDENTIALS.size))
     pid = 0

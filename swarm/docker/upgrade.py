@@ -9,7 +9,7 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from swarm.docker import activation
+from swarm.docker import sockets
 from swarm.docker.client import EngineError, error_message
 from swarm.errors import UnavailableError
 
@@ -64,12 +64,9 @@ async def upgrade(engine: Path, path: str, body: object = None) -> RawStream:
         f"Content-Type: application/json\r\nContent-Length: {len(data)}\r\n\r\n"
     )
     with contextlib.ExitStack() as stack:
-        sock = stack.enter_context(socket.socket(socket.AF_UNIX))
-        sock.setblocking(False)
         try:
             async with asyncio.timeout(TIMEOUT):
-                await activation.admit(engine)
-                await asyncio.get_running_loop().sock_connect(sock, str(engine))
+                sock = stack.enter_context(await sockets.connect(engine))
                 await RawStream(sock).write(request.encode() + data)
                 received = await _read_response(RawStream(sock))
         except OSError as error:

@@ -8,18 +8,12 @@ import struct
 from pathlib import Path
 
 
-def root_of(path: Path) -> Path:
+def root_of(client: socket.socket) -> Path:
     """Return the root directory of the process that serves a socket, as this process sees it.
 
     Docker may run in a mount namespace of its own, for example as a snap.
-
-    Raises:
-        OSError: no process is listening on the socket.
     """
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
-        client.setblocking(False)  # an engine that hangs may have a full backlog
-        client.connect(str(path))
-        credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
     pid, _, _ = struct.unpack("3i", credentials)
     if pid == 0 or os.path.samestat(
         Path(f"/proc/{pid}/ns/mnt").stat(), Path("/proc/self/ns/mnt").stat()

@@ -10,10 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from swarm.docker import activation
+from swarm.docker import sockets
 from swarm.docker.client import Engine, EngineError
 from swarm.errors import UnavailableError
-from swarm.net.sockets import connect_unix
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.versions import VERSION, Version, VersionGap, text
 
@@ -99,8 +98,7 @@ class HostEngine:
         if path is None:
             raise RefusedError(503, NO_ENGINE)
         try:
-            await activation.admit(path)
-            return await connect_unix(path)
+            return await sockets.connect(path)
         except OSError as error:
             raise RefusedError(503, f"cannot connect to {path}: {error.strerror}") from error
 

@@ -12,7 +12,7 @@ from agent.engines.descriptions import read_container
 from agent.gossip.networkdb.wire import MAX_VALUE
 from agent.gossip.records import MAX_LIST
 from agent.networks.attachment import MAX_ALIASES, MAX_LINKS, MAX_NAME
-from swarm.linux.peers import root_of
+from swarm.docker.sockets import root_of
 
 ID = "c" * 64
 
