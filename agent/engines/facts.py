@@ -1,4 +1,4 @@
-"""Converts Docker's system information into a node's labels, plugins and generic resources.
+"""Converts Docker's system information into a node's labels, plugins and resources.
 
 This module does no I/O.
 
@@ -34,10 +34,15 @@ def engine_facts(info: Mapping[str, Any], plugins: Sequence[Mapping[str, Any]]) 
         labels = dict(label.split("=", 1) for label in info.get("Labels") or () if "=" in label)
         installed = sorted(set(_plugins(info, plugins)))
         generic = tuple(map(_generic, info.get("GenericResources") or ()))
+        resources = Resources(
+            nano_cpus=int(info.get("NCPU") or 0) * 1_000_000_000,
+            memory_bytes=int(info.get("MemTotal") or 0),
+            generic=generic,
+        )
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise WireError(f"the engine's description is malformed: {error!r}") from error
     return NodeDescription(
-        resources=Resources(generic=generic),
+        resources=resources,
         engine=EngineDescription(
             engine_version=str(info.get("ServerVersion") or ""),
             labels=labels,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import platform
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -20,6 +19,7 @@ from swarm.contract import (
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.certs import Credentials, certificates_untrusted, tls_info
 from swarm.images.reference import IMAGES_LABEL, architecture_of
+from swarm.linux import capacity
 from swarm.model import (
     EngineDescription,
     NodeDescription,
@@ -122,13 +122,14 @@ def describe(
     labels[FEATURES_LABEL] = SUPPORTED
     labels[AGENT_VERSION_LABEL] = version()
 
+    reported = facts.resources or Resources()
     return NodeDescription(
         hostname=hostname,
         platform=Platform(architecture=platform.machine(), os=platform.system().lower()),
         resources=Resources(
-            nano_cpus=(os.cpu_count() or 1) * 1_000_000_000,
-            memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
-            generic=facts.resources.generic if facts.resources else (),
+            nano_cpus=reported.nano_cpus or capacity.cores() * 1_000_000_000,
+            memory_bytes=reported.memory_bytes or capacity.memory_bytes(),
+            generic=reported.generic,
         ),
         engine=EngineDescription(
             engine_version=engine.engine_version,

@@ -1,4 +1,4 @@
-"""Tracks the version, labels, plugins and generic resources of the container engine.
+"""Tracks the version, labels, plugins and resources of the container engine.
 
 The information is cached on disk. Managers stop tasks whose constraints no longer hold, so a node
 must not lose its labels while its engine is restarting or has not started yet.

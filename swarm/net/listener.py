@@ -19,7 +19,6 @@ import asyncio
 import base64
 import functools
 import ipaddress
-import os
 import re
 import resource
 import secrets
@@ -46,6 +45,7 @@ from swarm.identity.certs import (
     Role,
     identity_of,
 )
+from swarm.linux import capacity
 from swarm.net.limiter import ConnectionLimiter, ConnectionLimits
 from swarm.net.pacer import Pacer
 from swarm.net.relay import RelayConnection, TlsConnection, relay
@@ -104,7 +104,7 @@ def most_members() -> int:
     Each connection needs four file descriptors and up to 512 KiB of buffers. Buffers may use half
     of the machine's memory.
     """
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    memory = capacity.memory_bytes()
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return max(LEAST_MEMBERS, min(memory >> 20, files // 4))
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import resource
 
 import pytest
 
+from swarm.linux import capacity
 from swarm.net.listener import ListenerLimits
 
 GIB = 1 << 30
@@ -24,7 +24,6 @@ GIB = 1 << 30
 def test_the_limit_depends_on_the_machine(
     monkeypatch: pytest.MonkeyPatch, memory: int, files: int, members: int
 ) -> None:
-    sizes = {"SC_PHYS_PAGES": memory // 4096, "SC_PAGE_SIZE": 4096}
-    monkeypatch.setattr(os, "sysconf", sizes.__getitem__)
+    monkeypatch.setattr(capacity, "memory_bytes", lambda: memory)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (files, files))
     assert ListenerLimits().members == members
