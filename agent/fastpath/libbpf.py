@@ -31,6 +31,9 @@ _REPLACE: Final = 1 << 2
 _MAX_TCX: Final = 64
 """Maximum number of BPF programs on one tcx hook."""
 _MAP_INFO: Final = struct.Struct("=24x16s")  # name
+_LRU_HASH: Final = 9
+_LRU_RESERVE: Final = 128
+"""Number of an LRU map's free entries that each CPU may keep to itself (``LOCAL_FREE_TARGET``)."""
 
 _SIGNATURES: Final = {
     "libbpf_set_print": (c_void_p, c_void_p),
@@ -43,6 +46,10 @@ _SIGNATURES: Final = {
     "bpf_object__next_program": (c_void_p, c_void_p, c_void_p),
     "bpf_program__set_autoload": (c_int, c_void_p, c_bool),
     "bpf_program__fd": (c_int, c_void_p),
+    "bpf_object__next_map": (c_void_p, c_void_p, c_void_p),
+    "bpf_map__type": (c_int, c_void_p),
+    "bpf_map__max_entries": (c_uint32, c_void_p),
+    "bpf_map__set_max_entries": (c_int, c_void_p, c_uint32),
     "bpf_map__fd": (c_int, c_void_p),
     "bpf_map__reuse_fd": (c_int, c_void_p, c_int),
     "bpf_map_lookup_elem": (c_int, c_int, c_char_p, c_void_p),
@@ -76,6 +83,7 @@ class Programs:
         if not self._object:
             raise HostError(f"libbpf cannot read {path}: {os.strerror(ctypes.get_errno())}")
         try:
+            self._enlarge_lru_maps()
             for name, descriptor in shared.items():
                 if handle := library.bpf_object__find_map_by_name(self._object, name.encode()):
                     _check(library.bpf_map__reuse_fd(handle, descriptor), f"share the map {name}")
@@ -87,6 +95,15 @@ class Programs:
         except HostError:
             self.close()
             raise
+
+    def _enlarge_lru_maps(self) -> None:
+        """Add the CPUs' reserves to each LRU hash, which would otherwise evict entries early."""
+        library = self._library
+        handle = None
+        while handle := library.bpf_object__next_map(self._object, handle):
+            if library.bpf_map__type(handle) == _LRU_HASH:
+                size = library.bpf_map__max_entries(handle) + _LRU_RESERVE * _possible_cpus()
+                _check(library.bpf_map__set_max_entries(handle, size), "resize a BPF map")
 
     def __enter__(self) -> Self:
         return self
@@ -214,9 +231,13 @@ def lookup(descriptor: int, key: bytes, size: int) -> bytes:
 
 def totals(descriptor: int, key: bytes, count: int) -> tuple[int, ...]:
     """Return the ``count`` 64-bit counters of a per-CPU map entry, summed over all CPUs."""
-    cpus = _check(_load().libbpf_num_possible_cpus(), "count the CPUs")
+    cpus = _possible_cpus()
     numbers = struct.unpack(f"={count * cpus}Q", lookup(descriptor, key, 8 * count * cpus))
     return tuple(sum(numbers[i::count]) for i in range(count))
+
+
+def _possible_cpus() -> int:
+    return _check(_load().libbpf_num_possible_cpus(), "count the CPUs")
 
 
 def _program_info(descriptor: int) -> tuple[int, list[int]]:
