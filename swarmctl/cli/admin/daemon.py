@@ -141,9 +141,10 @@ def _set_switch(path: Path, key: str, *, value: bool) -> dict[str, Any]:
     """Set a Boolean key in the configuration file, preserving the rest. Return the old settings."""
     try:
         public_directory(path.parent)
+        is_new = not path.exists()
         path.touch(mode=0o644)
         data = path.read_bytes()
-        mode = path.stat().st_mode & 0o777
+        mode = 0o644 if is_new else path.stat().st_mode & 0o777
     except OSError as error:
         hint = ": use sudo" if isinstance(error, PermissionError) else ""
         raise HostError(f"cannot change {path} ({error.strerror}){hint}") from error

@@ -18,6 +18,7 @@ from swarm.errors import ConflictError, NotFoundError, PreconditionError
 from swarm.images.reference import is_swarm_image
 from swarm.model import TaskState
 from swarm.reports.rollout import RolloutPhase, RolloutReport, SlotPhase
+from swarm.util.files import public_directory
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.registry import registry_auth
@@ -227,7 +228,7 @@ def _create_bind_sources(spec: ServiceSpec) -> None:
         if mount.bind_options.create_mountpoint and "{{" not in mount.source:
             # If the path is still missing, the engine creates it or fails the task.
             with contextlib.suppress(OSError):
-                Path(mount.source).mkdir(parents=True)
+                public_directory(Path(mount.source))
 
 
 def _print_warnings(warnings: Iterable[str], stack: Stack) -> None:
