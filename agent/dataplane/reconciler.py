@@ -44,6 +44,7 @@ from swarm.errors import (
     PreconditionError,
     SwarmError,
 )
+from swarm.linux.ipv6 import require_ipv6
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
 from swarm.reports.facts import PathFacts
@@ -282,6 +283,8 @@ class Reconciler:
         self, requested: OverlayNetwork, peers: Iterable[RemoteEndpoint]
     ) -> WantedNetwork:
         """Check that this node supports a network, and return its state without endpoints."""
+        if requested.has_ipv6:
+            require_ipv6(f"network {requested.name}")
         mtu = self.underlay.network_mtu(requested, peers)
         if requested.encrypted:
             self.encryption.require_support(requested)

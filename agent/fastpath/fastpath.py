@@ -431,7 +431,7 @@ def _connect(netlink: RouteSocket, near: Link, host: RouteSocket, far: Link) -> 
     """Bring up both ends of an uplink."""
     if not far.up:
         host.request(
-            rtnetlink.set_link(far.index, link_local=False),
+            rtnetlink.prevent_link_local(far.index),
             rtnetlink.set_link(far.index, up=True),
         )
     if not near.up:

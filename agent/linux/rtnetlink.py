@@ -284,12 +284,8 @@ def set_link(
     mtu: int | None = None,
     mac: str | None = None,
     alias: str | None = None,
-    link_local: bool = True,
 ) -> Message:
-    """Build a request that changes a link's settings.
-
-    Without ``link_local`` it gets no IPv6 link-local address when it comes up.
-    """
+    """Build a request that changes a link's settings."""
     flags = _IFF_UP if up else 0
     body = _ifinfo(index, flags)
     if mtu is not None:
@@ -298,10 +294,17 @@ def set_link(
         body += attribute(_IFLA_ADDRESS, _mac(mac))
     if alias is not None:
         body += attribute(_IFLA_IFALIAS, alias)
-    if not link_local:
-        none = attribute(_IFLA_INET6_ADDR_GEN_MODE, _NO_ADDRESSES)
-        body += nested(_IFLA_AF_SPEC, nested(FAMILY[6], none))
     return Message(_SETLINK, 0, body)
+
+
+def prevent_link_local(index: int) -> Message:
+    """Build a request that keeps a link from getting an IPv6 link-local address when it comes up.
+
+    It also succeeds if the kernel lacks IPv6, or the link's MTU is too small for that.
+    """
+    none = attribute(_IFLA_INET6_ADDR_GEN_MODE, _NO_ADDRESSES)
+    body = _ifinfo(index) + nested(_IFLA_AF_SPEC, nested(FAMILY[6], none))
+    return Message(_SETLINK, 0, body, accepted=frozenset({errno.EAFNOSUPPORT}))
 
 
 def set_down(index: int) -> Message:
@@ -722,9 +725,16 @@ class RouteSocket(NetlinkSocket):
     def _dump_family(self, request: Message) -> list[bytes]:
         """Run a dump request, and keep only the replies of the requested address family.
 
-        A kernel that lacks this family replies with the entries of all other families.
+        A kernel that lacks this family refuses to list its rules. For addresses and routes, it
+        replies with those of all other families.
         """
-        return [body for body in self.dump(request) if body[0] == request.body[0]]
+        try:
+            replies = self.dump(request)
+        except NetlinkError as error:
+            if error.number != errno.EAFNOSUPPORT:
+                raise
+            return []
+        return [body for body in replies if body[0] == request.body[0]]
 
     def neighbours(self) -> list[NeighbourEntry]:
         request = Message(_GETNEIGH, 0, _NDMSG.pack(0, 0, 0, 0, 0))

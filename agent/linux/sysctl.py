@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final, Self
 
 from swarm.errors import HostError
+from swarm.linux.ipv6 import kernel_has_ipv6
 
 ROOT: Final = Path("/proc/sys")
-_IPV6: Final = "net/ipv6/"
 
 
 class IpSysctls:
@@ -37,8 +37,8 @@ class IpSysctls:
             with os.fdopen(self.open(path, os.O_RDONLY), encoding="ascii") as file:
                 return file.read().strip()
         except OSError:
-            if path.endswith("/disable_ipv6") and not (ROOT / _IPV6).exists():
-                return "1"  # a kernel without IPv6
+            if path.endswith("/disable_ipv6") and not kernel_has_ipv6():
+                return "1"
             return None
 
     def write(self, path: str, value: str) -> None:

@@ -20,6 +20,7 @@ from agent.linux.rtnetlink import RouteSocket
 from swarm.contract import MANAGER_PORT
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.linux.interface_names import is_guest_interface
+from swarm.linux.ipv6 import require_ipv6
 from swarm.net.sockets import join_address
 from swarm.util.ip import IPAddress
 
@@ -260,6 +261,8 @@ def _find(text: str, what: str, host: Sequence[HostAddress]) -> tuple[IPAddress,
     """Resolve an IP address or interface name to an address and the interface name, if given."""
     ip = _parse_ip(text)
     if ip is not None:
+        if ip.version == 6 and not ip.is_unspecified:
+            require_ipv6(f"the {what} address {ip}")
         return ip, ""
     candidates = preferred([entry for entry in host if entry.interface == text])
     if not candidates:

@@ -17,6 +17,7 @@ from agent.member.state import MemberInfo
 from agent.watched import wait_for
 from swarm.contract import NOT_IN_SWARM
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError, SwarmError
+from swarm.linux.ipv6 import require_ipv6
 from swarm.net.sockets import split_target
 from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress
@@ -163,7 +164,10 @@ async def choose_addresses(options: AddressOptions, manager: str = "") -> Addres
     """Choose this node's addresses; ``manager`` is the one to join, if any."""
     source = None
     if manager:
-        source = await asyncio.to_thread(source_address, *split_target(manager))
+        host, port = split_target(manager)
+        if ":" in host:
+            require_ipv6(f"the manager's address {host}")
+        source = await asyncio.to_thread(source_address, host, port)
     return resolve(
         listen=options.listen_addr,
         advertise=options.advertise_addr,

@@ -49,6 +49,10 @@ _SYSCTLS: Final = {
     "route_localnet": "1",  # for clients on 127.0.0.1
     "rp_filter": "2",
 }
+_ROUTER_SYSCTLS: Final = {
+    "arp_announce": "2",  # A host with arp_ignore=2 only answers senders in the link's subnet.
+    "rp_filter": "0",  # A client's address may be in the ingress network's subnet.
+}
 
 _route = partial(Route, kind="unicast", protocol=MESH_PROTOCOL)
 
@@ -68,7 +72,9 @@ def host_end(subnets: Collection[IPNetwork], mtu: int, router: str) -> Iterator[
         # Compatibility with 0.3 and earlier: they keep a route with this protocol, so connections
         # survive a downgrade.
         yield replace(to_mesh, protocol=ROUTE_PROTOCOL)
-        if version == 6:  # for clients on ::1
+        if version == 6:
+            yield Sysctl(ifname=device, path=f"net/ipv6/conf/{device}/disable_ipv6", value="0")
+            # This address and route are for clients on ::1.
             yield Address(
                 ifname=device, address=ip_interface(HOST_ADDRESSES[6]), prefix_route=False
             )
@@ -97,6 +103,8 @@ def router_end(
             kernel has the egress hook, which needs only one route per device.
     """
     yield MeshLink(ifname=MESH_PEER, mtu=mtu)
+    for name, value in _ROUTER_SYSCTLS.items():
+        yield Sysctl(ifname=MESH_PEER, path=f"net/ipv4/conf/{MESH_PEER}/{name}", value=value)
     for version in versions:
         yield Address(ifname=MESH_PEER, address=_ROUTER[version])
         yield _route(target=_DEFAULT[version], via=_HOST[version].ip, ifname=MESH_PEER)

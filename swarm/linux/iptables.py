@@ -13,6 +13,7 @@ from typing import Final
 
 from swarm.errors import HostError
 from swarm.linux.distribution import how_to_install
+from swarm.linux.ipv6 import ip_versions
 
 FAMILIES: Final = {4: "ip", 6: "ip6"}
 """The netfilter family of each IP version, which is also the prefix of its program's name."""
@@ -71,7 +72,7 @@ def legacy_state(version: int, table: str, hook: str) -> bytes | None:
         names = Path(f"/proc/thread-self/net/{FAMILIES[version]}_tables_names").read_text()
     except OSError:
         return None
-    if table not in names.split():
+    if table not in names.split() or version not in ip_versions():
         return None
     info = _getsockopt(version, _SO_GET_INFO, table.encode(), _INFO.size)
     valid_hooks, *offsets, size = _INFO.unpack(info)

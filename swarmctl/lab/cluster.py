@@ -23,6 +23,7 @@ from swarm.errors import (
     PreconditionError,
     SwarmError,
 )
+from swarm.linux.ipv6 import require_ipv6
 from swarm.model import NodeState
 from swarmctl.lab import faults, hosts, podman, processes
 from swarmctl.lab.state import (
@@ -88,6 +89,8 @@ class Lab:
     def build(self, names: Sequence[str], *, mtu: int = 1500, ipv6_only: bool = False) -> LabState:
         """Create hosts with daemons, but do not form a cluster. See :meth:`up` for the errors."""
         hosts.require_root()
+        if ipv6_only:
+            require_ipv6("IPv6-only hosts")
         with locked(self.name):
             if self.state.hosts:
                 raise ConflictError(

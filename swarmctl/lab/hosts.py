@@ -18,6 +18,7 @@ from typing import TypeVar
 from swarm.errors import HostError
 from swarm.linux import libc
 from swarm.linux.capabilities import missing_privileges
+from swarm.linux.ipv6 import ip_versions
 from swarm.linux.netns import in_netns, open_netns
 from swarm.linux.nftables import Nftables
 from swarm.util.files import legacy_memory_dir
@@ -39,10 +40,7 @@ def create_underlay(lab: LabState) -> None:
     _share_directory(lab.underlay_netns.parent)
     _create_namespace(lab.underlay_netns, libc.CLONE_NEWNET, links.prepare)
     run_in_netns(lab.underlay_netns, lambda: links.add_bridge(BRIDGE, lab.mtu))
-    run_in_netns(
-        lab.underlay_netns,
-        lambda: links.configure(BRIDGE, [_on(SUBNET, GATEWAY), _on(SUBNET6, GATEWAY)]),
-    )
+    run_in_netns(lab.underlay_netns, lambda: links.configure(BRIDGE, _underlay_addresses(GATEWAY)))
 
 
 def create_host(lab: LabState, host: Host) -> None:
@@ -66,7 +64,7 @@ def set_addresses(lab: LabState, host: Host) -> None:
         addresses = [_on(SUBNET6, host.number)]
         gateway = str(SUBNET6[GATEWAY])
     elif host.nat is Nat.NONE:
-        addresses = [public, _on(SUBNET6, host.number)]
+        addresses = _underlay_addresses(host.number)
         gateway = str(SUBNET[GATEWAY])
     else:
         addresses = [_on(PRIVATE_SUBNET, host.number)]
@@ -193,6 +191,10 @@ def _remove_namespace(path: Path) -> None:
 
 def _on(subnet: IPNetwork, number: int) -> str:
     return f"{subnet[number]}/{subnet.prefixlen}"
+
+
+def _underlay_addresses(number: int) -> list[str]:
+    return [_on(subnet, number) for subnet in (SUBNET, SUBNET6) if subnet.version in ip_versions()]
 
 
 def _connect(lab: LabState, name: str, netns: Path, mac: str = "") -> None:

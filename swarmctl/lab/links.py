@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarm.errors import HostError
+from swarm.linux.ipv6 import kernel_has_ipv6
 
 _RT_SCOPE_UNIVERSE: Final = 0
 
@@ -15,9 +16,12 @@ _BRIDGE_MAC: Final = "02:6c:61:62:00:01"
 
 
 def prepare() -> None:
-    """Bring up loopback and disable duplicate address detection in a new network namespace."""
+    """Bring up loopback in a new network namespace, and enable IPv6 if the kernel has it."""
     with _netlink() as netlink:
         netlink.link("set", index=1, state="up")
+    if not kernel_has_ipv6():
+        return
+    Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("0")
     # Without duplicate address detection, IPv6 addresses are usable at once.
     for scope in ("all", "default"):
         Path(f"/proc/sys/net/ipv6/conf/{scope}/accept_dad").write_text("0")

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from swarm.contract import DAEMON_SOCKET
 from swarm.errors import InvalidArgumentError, NotFoundError
+from swarm.linux.ipv6 import kernel_has_ipv6
 from swarm.util.files import read_json, write_json
 
 DEFAULT_NAME: Final = "lab"
@@ -176,7 +177,7 @@ class LabState:
                 "name": host.name,
                 "netns": self.netns(host.name).name,
                 "address": host.address,
-                "address6": host.address6 if host.nat is Nat.NONE else "",
+                "address6": host.address6 if host.nat is Nat.NONE and kernel_has_ipv6() else "",
                 "local_address": host.local_address,
                 "nat": host.nat.value,
                 "socket": self.socket(host.name) if host.role != "bare" else "",

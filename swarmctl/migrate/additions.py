@@ -163,6 +163,8 @@ def _read(
     routes = []
     for family in _ANYWHERE:
         for entry in netlink.get_routes(family=family):
+            if entry["family"] != family:  # A kernel without IPv6 replies with its IPv4 routes.
+                continue
             via = entry.get_attr("RTA_GATEWAY")
             is_static = entry["proto"] in _STATIC and entry.get_attr("RTA_OIF") == index
             if is_static and via and via not in gateways:

@@ -10,7 +10,7 @@ from typing import Final
 
 from agent.dataplane.drivers import tuning
 from agent.dataplane.model import MIN_MTU_IPV6
-from agent.dataplane.names import MESH_PROTOCOL, OPTIONS_PROTOCOL, ROUTE_PROTOCOL, ROUTER_LINK_LOCAL
+from agent.dataplane.names import MESH_PROTOCOL, OPTIONS_PROTOCOL, ROUTE_PROTOCOL
 from agent.dataplane.plan import mesh_task_rules
 from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes
 from agent.linux import privileges
@@ -142,8 +142,8 @@ def configure(wanted: ContainerInterface, *, is_new: bool) -> None:
             requests += [
                 _put_subnet_route(address, index) for address in _missing_subnets(wanted, entries)
             ]
-        if wanted.ipv6 and wanted.is_routed:
-            requests.append(put_neighbour(index, ROUTER_LINK_LOCAL.ip, wanted.gateway_mac))
+        for hop in wanted.permanent_neighbours:
+            requests.append(put_neighbour(index, hop, wanted.gateway_mac))
         for protocol, metric, routes in (
             (ROUTE_PROTOCOL, wanted.metric, wanted.routes),
             (OPTIONS_PROTOCOL, OPTIONS_METRIC + index, wanted.option_routes),
@@ -304,9 +304,17 @@ def _put_subnet_route(address: IPInterface, index: int) -> Message:
 
 
 def _has_basics(netlink: RouteSocket, wanted: ContainerInterface, index: int) -> bool:
-    """Return whether ``lo`` is up and the IPv6 next hop has a neighbour entry."""
+    """Return whether ``lo`` is up and the permanent neighbour entries exist."""
     loopback = netlink.link("lo")
     if loopback is not None and not loopback.up:
         return False
-    next_hop = (index, NUD_PERMANENT, wanted.gateway_mac, ROUTER_LINK_LOCAL.ip)
-    return not wanted.ipv6 or next_hop in netlink.neighbours()
+    return not missing_neighbours(netlink, wanted, index)
+
+
+def missing_neighbours(
+    netlink: RouteSocket, wanted: ContainerInterface, index: int
+) -> set[IPAddress]:
+    """Return the permanent neighbours that a container's link lacks."""
+    hops = wanted.permanent_neighbours
+    entries = netlink.neighbours() if hops else []
+    return {hop for hop in hops if (index, NUD_PERMANENT, wanted.gateway_mac, hop) not in entries}

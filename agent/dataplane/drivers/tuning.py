@@ -8,9 +8,8 @@ from __future__ import annotations
 from typing import Final
 
 from agent.dataplane.plan.objects import ContainerInterface
-from agent.linux.rtnetlink import Link, RouteSocket, set_arp_retries, set_link
+from agent.linux.rtnetlink import Link, RouteSocket, prevent_link_local, set_arp_retries
 from agent.linux.sysctl import IpSysctls
-from swarm.errors import HostError
 
 ARP_INTERVAL: Final = 20
 """Interval between a container's ARP retries on a routed network, in milliseconds.
@@ -32,8 +31,6 @@ def enable_ipv6(wanted: ContainerInterface, link: Link) -> bool:
         return True
     path = f"net/ipv6/conf/{link.name}/disable_ipv6"
     with IpSysctls() as sysctls:
-        if sysctls.read("net/ipv6/conf/default/accept_dad") is None:
-            raise HostError("IPv6 is disabled in this kernel (boot option ipv6.disable)")
         # Older engines disable IPv6 by default, but enable it on a link that they set up with it.
         is_off_everywhere = link.up and sysctls.read("net/ipv6/conf/default/disable_ipv6") == "1"
         if is_off_everywhere or "ipv6.conf.disable_ipv6" in wanted.user_sysctls:
@@ -54,7 +51,7 @@ def tune_for_router(wanted: ContainerInterface, link: Link, netlink: RouteSocket
         elif link.ipv6 and not link.up:
             # A link-local address is useless. Disabling IPv6 would prevent it too, but opening
             # sysctls takes longer with each network namespace on the host: 3 ms with 1000.
-            netlink.request(set_link(link.index, link_local=False))
+            netlink.request(prevent_link_local(link.index))
         # The two ARP settings only make sense together.
         is_chosen = any(f"ipv4.neigh.{name}" in chosen for name in (*ARP_SYSCTLS, "retrans_time"))
         if is_chosen or (link.up and _has_own_arp_settings(link, sysctls)):

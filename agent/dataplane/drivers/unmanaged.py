@@ -11,9 +11,18 @@ import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
 
+from agent.dataplane.drivers.container import missing_neighbours
 from agent.dataplane.names import ROUTE_PROTOCOL
 from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes, VethPort
-from agent.linux.rtnetlink import RT_TABLE_MAIN, Link, RouteEntry, RouteSocket, put_route, set_link
+from agent.linux.rtnetlink import (
+    RT_TABLE_MAIN,
+    Link,
+    RouteEntry,
+    RouteSocket,
+    put_neighbour,
+    put_route,
+    set_link,
+)
 from swarm.errors import InvalidArgumentError, NotFoundError
 from swarm.linux.netns import in_netns
 from swarm.util.ip import IPNetwork
@@ -38,6 +47,8 @@ def update_routes(wanted: ContainerInterface, router: RouteSocket) -> None:
                 route = put_route(
                     target, protocol=ROUTE_PROTOCOL, index=holder.index, via=via, onlink=onlink
                 )
+                if via is not None and via in wanted.permanent_neighbours:
+                    netlink.request(put_neighbour(holder.index, via, wanted.gateway_mac))
                 netlink.request(route)
 
 
@@ -83,6 +94,7 @@ def _pending_routes(
         for entry in netlink.routes(version):
             if entry.table == RT_TABLE_MAIN:
                 existing.setdefault(entry.target, entry)
+    unresolved = missing_neighbours(netlink, wanted, holder.index)
     pending = set()
     for target, via in routes:
         old = existing.get(target)
@@ -90,7 +102,7 @@ def _pending_routes(
             is_pending = via is None and not _has_gateway(router, target)
         else:
             is_ours = (old.protocol, old.ifindex) == (ROUTE_PROTOCOL, holder.index)
-            is_pending = is_ours and old.via != via
+            is_pending = is_ours and (old.via != via or via in unresolved)
         if is_pending:
             pending.add((target, via))
     return frozenset(pending)

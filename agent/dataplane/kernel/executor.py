@@ -204,9 +204,16 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
     elif isinstance(item, objects.ContainerInterface):
         _put_interface(item, netlink, is_new=not operation.replaces)
     elif isinstance(item, objects.Sysctl):
-        sysctls.write(item.path, item.value)
+        _put_sysctl(item, netlink, sysctls)
     elif isinstance(item, objects.ChecksumOffload):
         ethtool.set_checksum_offload(item.ifname, on=item.enabled)
+
+
+def _put_sysctl(sysctl: objects.Sysctl, netlink: RouteSocket, sysctls: IpSysctls) -> None:
+    if sysctl.is_retroactive:  # The default comes last, so that an interrupted change is repeated.
+        for link in netlink.links():
+            sysctls.write(sysctl.path.replace("/default/", f"/{link.name}/"), sysctl.value)
+    sysctls.write(sysctl.path, sysctl.value)
 
 
 def _put_interface(
@@ -321,7 +328,7 @@ def _create_port(port: objects.VethPort, netlink: RouteSocket, host: int) -> Non
         if port.ifname.startswith(OUTBOUND_PREFIX):
             # In a router the default sysctls prevent link-local addresses; the host's are not ours
             # to change.
-            netlink.request(rtnetlink.set_link(netlink.index(port.ifname), link_local=False))
+            netlink.request(rtnetlink.prevent_link_local(netlink.index(port.ifname)))
     except NetlinkError as error:
         if error.number == errno.EEXIST:
             raise ConflictError(

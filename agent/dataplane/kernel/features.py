@@ -29,6 +29,7 @@ from agent.nft.table import replace_commands
 from swarm.contract import VXLAN_PORT
 from swarm.errors import HostError
 from swarm.linux import userns
+from swarm.linux.ipv6 import ip_versions
 from swarm.linux.netns import NetnsDirectory, in_new_netns, own_netns
 from swarm.linux.nftables import Nftables, NftablesError
 
@@ -261,8 +262,7 @@ def try_vxlan(settings: DataplaneSettings = _SETTINGS) -> None:
 
 
 def _rules() -> None:
-    versions = (4, 6) if Path("/proc/sys/net/ipv6").exists() else (4,)
     with rtnetlink.RouteSocket() as netlink:
-        for version in versions:
+        for version in ip_versions():
             rule = rtnetlink.Rule(version=version, table=names.MESH_ROUTING_TABLE, priority=1)
             netlink.request(rtnetlink.create_rule(rule))

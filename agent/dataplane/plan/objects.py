@@ -75,6 +75,8 @@ class Sysctl(KernelObject):
     identifiers: ClassVar = ("path",)
     path: str
     value: str
+    is_retroactive: bool = field(default=False, compare=False)
+    """Whether this default for new interfaces is also written to the existing ones."""
 
     @property
     def order(self) -> int:
@@ -251,8 +253,7 @@ class ContainerInterface(KernelObject):
         ipv6: whether it has an assigned IPv6 address.
         reply_routes: (source, next hop) of replies to clients of the routing mesh.
         udp_replies: whether such replies in UDP get their source address corrected.
-        gateway_mac: MAC of the other end, the IPv6 next hop: no packet waits for neighbour
-            discovery.
+        gateway_mac: MAC of the other end, for the :attr:`permanent_neighbours`.
         is_routed: whether its only neighbour is a router, for which it is tuned.
         is_managed: whether changes to it are repaired. An unmanaged interface is set up once, and
             then belongs to the container (:mod:`agent.dataplane.drivers.unmanaged`).
@@ -297,6 +298,21 @@ class ContainerInterface(KernelObject):
             and self.reply_routes == observed.reply_routes
             and self.udp_replies == observed.udp_replies
         )
+
+    @property
+    def permanent_neighbours(self) -> set[IPAddress]:
+        """The next hops that the container does not have to resolve.
+
+        In IPv6, this saves the wait for neighbour discovery. An IPv4 next hop outside the
+        interface's subnets would not answer ARP on a host with ``arp_ignore=2``.
+        """
+        if not self.is_routed:
+            return set()
+        hops: set[IPAddress] = {names.ROUTER_LINK_LOCAL.ip} if self.ipv6 else set()
+        for _, via in self.routes:
+            if via is not None and not any(via in own.network for own in self.addresses):
+                hops.add(via)
+        return hops
 
     def without_ipv6(self) -> ContainerInterface:
         """Return what remains of this configuration if IPv6 is disabled."""

@@ -55,13 +55,18 @@ _SYSCTLS: Final = (
     ("net/ipv4/conf/all/accept_redirects", "0"),
     # The kernel uses the larger value of "all" and the interface: 0 here, 1 on each port.
     ("net/ipv4/conf/all/rp_filter", "0"),
-    ("net/ipv4/conf/all/arp_ignore", "0"),  # inherited from the host; liveness probes use ARP
     *((path, str(seconds)) for path, seconds in (*TCP_SYSCTLS, *UDP_SYSCTLS)),
     # A late or reordered segment would otherwise pass untranslated, and make its receiver reset the
     # connection.
     ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
 )
+_ARP_RESTRICTIONS: Final = ("arp_ignore", "arp_filter", "drop_gratuitous_arp")
+"""Sysctls that a router inherits from a hardened host, and turns off.
+
+It must answer ARP for the gateway and for virtual addresses on links that have no address.
+"""
 _SYSCTLS_IPV6: Final = (
+    ("net/ipv6/conf/lo/disable_ipv6", "0"),
     ("net/ipv6/conf/default/disable_ipv6", "0"),
     ("net/ipv6/conf/all/forwarding", "1"),
     ("net/ipv6/conf/default/forwarding", "1"),
@@ -286,6 +291,9 @@ class WantedNetwork:
         ipv6 = _SYSCTLS_IPV6 if self.requested.has_ipv6 else _SYSCTLS_WITHOUT_IPV6
         for path, value in _SYSCTLS + ipv6:
             yield Sysctl(path=path, value=value)
+        for key in _ARP_RESTRICTIONS:
+            yield Sysctl(path=f"net/ipv4/conf/all/{key}", value="0")
+            yield Sysctl(path=f"net/ipv4/conf/default/{key}", value="0", is_retroactive=True)
         for subnet in self.requested.subnets:
             yield Address(ifname="lo", address=ipaddress.ip_interface(subnet.gateway))
         for vni in self.requested.vnis:

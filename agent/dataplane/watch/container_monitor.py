@@ -234,7 +234,8 @@ class ContainerMonitor:
         if not interfaces or kind == DELNSID:
             return False
         if kind == DELNEIGH:  # the kernel also expires entries that it has learned
-            return rtnetlink.parse_neighbour(body).ip == names.ROUTER_LINK_LOCAL.ip
+            ip = rtnetlink.parse_neighbour(body).ip
+            return any(ip in interface.permanent_neighbours for interface in interfaces)
         if not all(interface.is_managed for interface in interfaces):
             if kind in {NEWLINK, NEWADDR}:
                 return True  # The MAC of an assigned address may have changed.

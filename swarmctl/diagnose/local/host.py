@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from swarm.contract import GOSSIP_PORT, KEEPER_NAME, MANAGER_PORT, VXLAN_PORT
 from swarm.errors import DeadlineError, HostError
-from swarm.linux import cgroups
+from swarm.linux import cgroups, ipv6
 from swarm.linux.distribution import how_to_install
 from swarmctl.diagnose.check import Check, failed, note, passed, unknown, warning
 from swarmctl.diagnose.health.cluster import check_disk
@@ -53,6 +53,9 @@ def check_host(
         yield from _check_kernel()
     else:
         yield unknown("kernel", "only root can test what the kernel supports")
+    if not ipv6.kernel_has_ipv6():
+        text = f"{ipv6.DISABLED}, so it cannot run containers on networks with IPv6"
+        yield note("features", text, f"if you need such networks, {ipv6.REMEDY}")
     yield from check_programs(f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin")
     if daemon_runs and (snap := snap_problem()):
         yield warning("programs", snap.text, snap.remedy)
@@ -188,6 +191,8 @@ def _check_ports() -> Check:
             taken.append(f"{protocol} {port}")
     if not taken:
         return passed("ports", "the daemon's ports are free")
+    if not os.access("/proc/1/comm", os.R_OK):  # The keeper may be running unseen.
+        return unknown("ports", f"only root can see what uses {', '.join(taken)} (hidepid)")
     return failed(
         "ports",
         f"another program uses {', '.join(taken)}",

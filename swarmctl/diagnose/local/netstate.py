@@ -8,6 +8,7 @@ from typing import Any, Final
 from pyroute2 import IPRoute, NetlinkError
 
 from swarm.errors import HostError
+from swarm.linux.ipv6 import kernel_has_ipv6
 
 _NOISE: Final = frozenset(
     {"header", "attrs", "event", "__align", "IFLA_AF_SPEC", "IFLA_MAP", "IFLA_STATS", "UNKNOWN"}
@@ -20,14 +21,18 @@ def dump(*kinds: str) -> dict[str, list[dict[str, Any]]]:
     Raises:
         HostError: the kernel refuses a request.
     """
-    both = (socket.AF_INET, socket.AF_INET6)
+    families = (socket.AF_INET, socket.AF_INET6) if kernel_has_ipv6() else (socket.AF_INET,)
     try:
         with IPRoute() as netlink:
             readers = {
                 "links": netlink.get_links,
                 "addresses": netlink.get_addr,
-                "routes": lambda: [r for family in both for r in netlink.get_routes(family=family)],
-                "rules": lambda: [r for family in both for r in netlink.get_rules(family=family)],
+                "routes": lambda: [
+                    r for family in families for r in netlink.get_routes(family=family)
+                ],
+                "rules": lambda: [
+                    r for family in families for r in netlink.get_rules(family=family)
+                ],
                 "neighbours": netlink.get_neighbours,
                 "forwarding": lambda: netlink.fdb("dump"),
             }

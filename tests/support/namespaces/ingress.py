@@ -29,7 +29,9 @@ def six(address: str) -> str:
 class Ingress:
     """Two nodes on the ingress network 10.0.1.0/24, with the addresses .3 and .4."""
 
-    def __init__(self, nodes: Any, *, egress_hook: bool = True) -> None:
+    def __init__(
+        self, nodes: Any, *, egress_hook: bool = True, client_has_ipv6: bool = True
+    ) -> None:
         self.pair, self.net, self.world = nodes, nodes.net, nodes.world
         self.nodes = {"10.0.1.3": nodes.one, "10.0.1.4": nodes.two}
         self.peers = {}
@@ -55,8 +57,9 @@ class Ingress:
             node.sh(f"ip link add {name} type veth peer name {name} netns {pid}")
             node.sh(f"ip addr add {net}.1/24 dev {name}; ip link set {name} up")
             self.client.sh(f"ip addr add {net}.9/24 dev {name}; ip link set {name} up")
-            node.sh(f"ip addr add 2001:db8:{name[1]}::1/64 dev {name} nodad")
-            self.client.sh(f"ip addr add 2001:db8:{name[1]}::9/64 dev {name} nodad")
+            if client_has_ipv6:
+                node.sh(f"ip addr add 2001:db8:{name[1]}::1/64 dev {name} nodad")
+                self.client.sh(f"ip addr add 2001:db8:{name[1]}::9/64 dev {name} nodad")
         self.client.sh("ip link set lo up")
 
     def other(self, node: Any) -> Any:
