@@ -2,7 +2,8 @@
 
 On this machine a test function of this folder is only a name. The first one to run boots the guest,
 which runs all that were selected; the others read their outcome from its report. Inside the guest
-(``OVERSWARM_GUEST`` is set) they are ordinary tests.
+(``OVERSWARM_GUEST`` is set) they are ordinary tests. A module that defines ``KERNEL_OPTIONS`` gets
+a separate guest, which boots with these.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ RELEASES = {
 """The commit that each fixture provides. Building a release in the guest would take minutes."""
 
 Results = dict[str, list[tuple[str, str]]]
-_RESULTS = pytest.StashKey[Results | BaseException]()
+_RESULTS = pytest.StashKey[dict[tuple[str, ...], Results | BaseException]]()
 
 
 class GuestItem(pytest.Item):
@@ -57,12 +58,14 @@ class GuestItem(pytest.Item):
 
     line = 0
     commits: tuple[str, ...] = ()
+    kernel_options: tuple[str, ...] = ()
 
     def runtest(self) -> None:
         """Take the outcome from the guest's report, and boot the guest first if nobody has."""
-        if _RESULTS not in self.config.stash:
-            self.config.stash[_RESULTS] = _boot_once(self.session)
-        results = self.config.stash[_RESULTS]
+        guests = self.config.stash.setdefault(_RESULTS, {})
+        if self.kernel_options not in guests:
+            guests[self.kernel_options] = _boot_once(self.session, self.kernel_options)
+        results = guests[self.kernel_options]
         if isinstance(results, BaseException):
             raise results
         cases = results.get(self.name, [])
@@ -90,6 +93,7 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: Any) -> Any:
         return None
     item = GuestItem.from_parent(collector, name=name)
     item.line = obj.__code__.co_firstlineno
+    item.kernel_options = getattr(collector.module, "KERNEL_OPTIONS", ())
     fixtures = inspect.signature(obj).parameters
     item.commits = tuple(RELEASES[fixture] for fixture in fixtures if fixture in RELEASES)
     item.add_marker(pytest.mark.kernel)
@@ -100,20 +104,24 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: Any) -> Any:
     return [item]
 
 
-def _boot_once(session: pytest.Session) -> Results | BaseException:
+def _boot_once(session: pytest.Session, kernel_options: tuple[str, ...]) -> Results | BaseException:
     """Return the outcomes, or why there are none: another try would take as long to fail."""
     try:
-        return _boot(session)
+        return _boot(session, kernel_options)
     except (RuntimeError, OSError, pytest.skip.Exception, pytest.fail.Exception) as error:
         return error
 
 
-def _boot(session: pytest.Session) -> Results:
+def _boot(session: pytest.Session, kernel_options: tuple[str, ...]) -> Results:
     try:
         cache = machine.prepare()
     except machine.UnavailableError as error:
         pytest.skip(f"needs an emulated kernel with ESP: {error}")
-    items = [item for item in session.items if isinstance(item, GuestItem)]
+    items = [
+        item
+        for item in session.items
+        if isinstance(item, GuestItem) and item.kernel_options == kernel_options
+    ]
     items.sort(key=lambda item: (item.path.stem in LAST, item.path, item.line))
     factory: Any = session.config._tmp_path_factory  # type: ignore[attr-defined]  # public as a fixture
     share = factory.mktemp("guest")
@@ -141,6 +149,7 @@ def _boot(session: pytest.Session) -> Results:
         share=share,
         environment={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "OVERSWARM_GUEST": "1"},
         timeout=TIMEOUT,
+        kernel_options=kernel_options,
         slow_clock=True,
     )
     figures = [f"guest: {result.seconds:.0f} s"]
@@ -163,7 +172,7 @@ def _boot(session: pytest.Session) -> Results:
             f"{case.get('name')}: {item.get('name')} {item.get('value')}"
             for item in case.iter("property")
         ]
-    session.config.stash[_FIGURES] = figures
+    session.config.stash.setdefault(_FIGURES, []).extend(figures)
     return found
 
 

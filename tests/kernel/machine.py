@@ -170,6 +170,7 @@ def run(
     share: Path,
     environment: Mapping[str, str] | None = None,
     timeout: float = 600,
+    kernel_options: Sequence[str] = (),
     cores: int = 1,
     slow_clock: bool = False,
     count_instructions: bool = False,
@@ -183,6 +184,7 @@ def run(
         share: an empty directory; the guest sees it as /run/out and may write to it.
         environment: further variables for the command.
         timeout: seconds without output; then the emulator is killed.
+        kernel_options: further options for the kernel's command line.
         cores: more than one only on an idle host. On a busy one, each waits for the others in a
             busy loop.
         slow_clock: only with one core. In real time, the timers of a few idle daemons can take
@@ -209,6 +211,7 @@ def run(
     (share / "run.sh").write_text(text, encoding="utf-8")
     console = share / "console"
     processor = ("Westmere", "-icount", "shift=0") if count_instructions else ("Nehalem",)
+    options = (*KERNEL_OPTIONS, *kernel_options, *(SLOW_CLOCK if slow_clock else ()))
     arguments = [
         *("qemu-system-x86_64", "-nodefaults", "-no-reboot"),
         *("-display", "none", "-monitor", "none"),
@@ -217,7 +220,7 @@ def run(
         *("-smp", str(cores), "-m", str(MEMORY)),
         *("-serial", f"file:{console}", "-initrd", str(share / "initramfs")),
         *("-kernel", str(next((cache / "root/boot").glob("vmlinuz-*")))),
-        *("-append", " ".join(KERNEL_OPTIONS + (SLOW_CLOCK if slow_clock else ()))),
+        *("-append", " ".join(options)),
         *("-fsdev", "local,id=root,path=/,security_model=none,multidevs=remap,readonly=on"),
         *("-device", "virtio-9p-pci,fsdev=root,mount_tag=root"),
         *("-fsdev", f"local,id=out,path={share},security_model=none"),
