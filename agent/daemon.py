@@ -173,9 +173,9 @@ async def serve(
         keeper.take_over()
         # Before anything can start a container that mounts one of the sockets.
         is_listening = docker.open()
+        stack.callback(lambda: redirect.undo() if withdrawal.is_set() else None)
         stack.callback(lambda: docker.close(keep=not withdrawal.is_set()))
         stack.callback(lambda: keeper.stop() if withdrawal.is_set() else keeper.leave())
-        stack.callback(lambda: redirect.undo() if withdrawal.is_set() else None)
         group = await stack.enter_async_context(asyncio.TaskGroup())
         if replacing:
             if not is_listening:

@@ -27,6 +27,15 @@ DAEMON_SOCKET: Final = "swarm.sock"
 DOCKER_SOCKET: Final = "docker.sock"
 """File name of the socket on which Overswarm serves the Docker API, in the run directory."""
 
+API_PID_FILE: Final = "engineapi.pid"
+"""Pid file of the API process that accepts clients. A daemon of any release sends it SIGTERM."""
+
+RETIRED_API_PID_FILE: Final = "engineapi.{pid}.pid"
+"""The name that an API process gives its pid file once it accepts no more clients."""
+
+EXEC_STREAMS_DIRECTORY: Final = "exec-streams"
+"""Directory in the run directory, with a file for each exec whose stream is open or was cut."""
+
 USER_AGENT: Final = "Overswarm"
 """The ``User-Agent`` header that the ``swarm`` command sends to that socket."""
 

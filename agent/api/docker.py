@@ -12,9 +12,11 @@ import asyncio
 import contextlib
 import grp
 import os
+import shutil
 import socket
 import struct
 import sys
+import time
 from collections.abc import Sequence
 from typing import Final
 
@@ -25,7 +27,8 @@ from agent.engines.detect import SOCKETS
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.protocol import API, Held
 from agent.lifecycle import processes
-from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET
+from agent.lifecycle.api_process import ApiProcess
+from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET, EXEC_STREAMS_DIRECTORY
 from swarm.errors import HostError
 from swarm.net.sockets import listen_tcp, listen_unix, split_target
 from swarm.util.backoff import Backoff
@@ -40,6 +43,12 @@ _ACL: Final = "system.posix_acl_access"
 
 RESTART_PAUSE: Final = 0.5
 MAX_RESTART_PAUSE: Final = 30.0
+
+CUT_EXEC_SECONDS: Final = 3.0
+"""Pause after an uninstallation has cut an exec, before the engine gets its socket's path back.
+
+The client's request for the exit code fails meanwhile. The engine's answer would look like success.
+"""
 
 log = structlog.get_logger(component="api")
 
@@ -57,7 +66,7 @@ class DockerSocket:
         self._group = options.socket_group
         self._remote = split_target(options.api_addr) if options.api_addr else None
         self._listener: socket.socket | None = None
-        self._pid_path = options.run_dir / processes.API_PID_FILE
+        self._process = ApiProcess(options.run_dir)
         engines = SOCKETS if options.engine is None else (options.engine,)
         self._command = [sys.executable, "-P", "-m", "swarmctl.engineapi"]
         self._command += ["--daemon", str(options.run_dir / DAEMON_SOCKET)]
@@ -88,11 +97,23 @@ class DockerSocket:
         return True
 
     def close(self, *, keep: bool) -> None:
-        """Stop listening. With ``keep``, the socket stays for the next daemon."""
+        """Stop listening. With ``keep``, the socket and its connections stay for the next daemon.
+
+        Otherwise, this call blocks until all API processes have ended.
+        """
         if self._listener is not None:
             self._listener.close()
             if not keep:
                 self._path.unlink(missing_ok=True)
+                self._end_connections()
+
+    def _end_connections(self) -> None:
+        self._process.kill_all()
+        execs = self._path.with_name(EXEC_STREAMS_DIRECTORY)
+        if any(execs.glob("*")):
+            log.warning("engineapi.execs.cut")
+            time.sleep(CUT_EXEC_SECONDS)
+        shutil.rmtree(execs, ignore_errors=True)
 
     async def run_detached(self) -> None:
         """Until cancelled, serve local clients from a process that outlives this daemon."""
@@ -100,12 +121,12 @@ class DockerSocket:
             if self._listener is not None:
                 listener = self._listener.fileno()
                 with contextlib.suppress(HostError):  # run() reports a lasting error
-                    await processes.run_detached_api(self._command, self._pid_path, listener)
+                    await self._process.run_detached(self._command, listener)
             await asyncio.sleep(RESTART_PAUSE)
 
     async def run(self) -> None:
-        """Run the API process whenever clients connect. Cancellation stops the process."""
-        await processes.stop(self._pid_path)  # Stop a detached API process first.
+        """Run the API process whenever clients connect. Cancellation retires the process."""
+        await self._process.retire()
         if self._listener is None:
             return
         with contextlib.ExitStack() as stack:
@@ -127,7 +148,7 @@ class DockerSocket:
         while True:
             await processes.readable(*descriptors)
             try:
-                code = await processes.run_api(command, self._pid_path, descriptors)
+                code = await self._process.run(command, descriptors)
                 if not code:
                     backoff.reset()
                     continue

@@ -13,7 +13,7 @@ import structlog
 
 from agent.keeper import protocol
 from agent.keeper.protocol import Held
-from agent.lifecycle import processes
+from agent.lifecycle.api_process import ApiProcess
 from agent.lifecycle.crashes import read_crashes
 from agent.lifecycle.processes import readable
 from agent.lifecycle.supervision import first_of
@@ -119,8 +119,7 @@ class Standby:
 async def _run_api(held: Held) -> None:
     listener = held.sockets[0].fileno()
     await readable(listener)
-    pid_path = Path(held.path).with_name(processes.API_PID_FILE)
     try:
-        await processes.run_detached_api(held.settings[0], pid_path, listener)
+        await ApiProcess(Path(held.path).parent).run_detached(held.settings[0], listener)
     except HostError as error:
         log.warning("keeper.api.failed", reason=str(error))

@@ -12,7 +12,6 @@ import os
 import select
 import signal
 import subprocess
-import threading
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,9 +25,6 @@ from swarm.release import version
 
 STOP_TIMEOUT: Final = 10.0
 """Seconds between SIGTERM and SIGKILL."""
-
-API_PID_FILE: Final = "engineapi.pid"
-"""Pid file of the API process. A daemon of any release stops that process once it has started."""
 
 UNPROTECTED: Final = (
     "sh", "-c", 'umask 022; echo 0 2>/dev/null >/proc/self/oom_score_adj; exec "$@"', "sh",
@@ -51,7 +47,7 @@ class Process:
     """The Popen object, or None if a previous agent started the process."""
 
 
-def _open_recorded(pid_path: Path) -> tuple[Process, str] | None:
+def open_recorded(pid_path: Path) -> tuple[Process, str] | None:
     """Return the process in a pid file and its version, or None if it no longer runs."""
     try:
         known = json.loads(pid_path.read_bytes())
@@ -68,7 +64,7 @@ def _open_recorded(pid_path: Path) -> tuple[Process, str] | None:
 
 def kill(pid_path: Path) -> bool:
     """Kill the process in a pid file, and wait for its end. Return False if none is running."""
-    recorded = _open_recorded(pid_path)
+    recorded = open_recorded(pid_path)
     if recorded is None:
         return False
     process, _ = recorded
@@ -84,7 +80,7 @@ async def adopt(pid_path: Path) -> Process | None:
 
     A process of a different version is stopped instead.
     """
-    recorded = _open_recorded(pid_path)
+    recorded = open_recorded(pid_path)
     if recorded is None:
         return None
     process, its_version = recorded
@@ -150,28 +146,6 @@ def start(
 def write_pid_file(pid_path: Path, pid: int) -> None:
     """Record a process, so that a later agent can find it. Raises OSError."""
     pid_path.write_text(json.dumps({"pid": pid, "started": start_time(pid), "version": version()}))
-
-
-async def run_api(command: Sequence[str], pid_path: Path, sockets: Collection[int]) -> int | None:
-    """Run the API process, which exits with the agent. See :func:`start` and :func:`wait`."""
-    env = os.environ | {"SWARM_API_PARENT": str(os.getpid())}
-    return await wait(start(command, pid_path, env=env, descriptors=sockets), pid_path)
-
-
-async def run_detached_api(command: Sequence[str], pid_path: Path, listener: int) -> None:
-    """Adopt or start an API process that outlives the caller, and wait for it to end.
-
-    Cancellation leaves it running. Raises HostError.
-    """
-    process = await adopt(pid_path)
-    if process is None:
-        process = start((*command, "--listen-fd", str(listener)), pid_path, descriptors=[listener])
-    if process.child is not None:
-        threading.Thread(target=process.child.wait, name="reaper", daemon=True).start()
-    try:
-        await readable(process.fd)
-    finally:
-        os.close(process.fd)
 
 
 async def wait(process: Process, pid_path: Path) -> int | None:

@@ -368,6 +368,7 @@ async def relay(
     *,
     first_byte: float | None = None,
     lifetime: float | None = None,
+    is_patient: bool = False,
 ) -> bool:
     """Relay data in both directions until one connection is closed; then close both.
 
@@ -376,6 +377,7 @@ async def relay(
         inner: the connection to gRPC on this host.
         first_byte: seconds ``outer`` has to send its first byte; None for no limit.
         lifetime: seconds after its first byte when the connections are closed; None for no limit.
+        is_patient: whether ``outer`` may take longer than ``CLOSE_TIMEOUT`` to send its last bytes.
 
     Returns:
         Whether the connections were closed because of one of the two limits.
@@ -393,6 +395,8 @@ async def relay(
             )
         timed_out = not done
         if not timed_out:
+            if is_patient:
+                await asyncio.wait({outer.closed})
             await asyncio.wait({outer.closed, inner.closed}, timeout=CLOSE_TIMEOUT)
         return timed_out
     finally:

@@ -5,7 +5,7 @@ about the swarm and proxies all others to the host's engine. Start reading at ``
 lists the requests that are handled here. Each layer imports only those below it:
 
 - ``process`` and ``server`` accept connections. ``remote`` adds TLS, ``access`` restricts
-  read-only clients, and ``page`` serves the web UI.
+  read-only clients, ``page`` serves the web UI, and ``execs`` reports streams that were cut.
 - ``handlers`` has one module for each group of routes.
 - ``networking`` and ``specs`` have the logic that handlers share.
 - ``request`` defines the object that a handler receives.

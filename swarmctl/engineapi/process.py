@@ -8,10 +8,12 @@ import contextlib
 import os
 import signal
 import socket
+from collections.abc import Callable
 from pathlib import Path
 
 import uvloop
 
+from swarm.contract import API_PID_FILE, RETIRED_API_PID_FILE
 from swarm.linux import libc
 from swarm.process.footprint import imported
 from swarm.process.log import LEVELS, configure
@@ -19,7 +21,7 @@ from swarmctl.engineapi.server import ApiServer
 
 
 def main() -> int:
-    """Serve until SIGTERM or SIGINT arrives or the parent exits. Return the exit code."""
+    """Serve, and return the exit code. SIGTERM, SIGINT or the parent's exit retires the server."""
     parser = argparse.ArgumentParser(prog="python -m swarmctl.engineapi", description=__doc__)
     parser.add_argument("--daemon", type=Path, required=True, help="the daemon's socket")
     parser.add_argument("--engine", type=Path, action="append", default=[])
@@ -37,32 +39,35 @@ def main() -> int:
         remote=None if options.tls_fd is None else socket.socket(fileno=options.tls_fd),
         names=options.name,
     )
-    uvloop.run(_until_signalled(server))
+    pid_path = options.daemon.with_name(API_PID_FILE)
+    retired_path = pid_path.with_name(RETIRED_API_PID_FILE.format(pid=os.getpid()))
+
+    def report_retirement() -> None:
+        with contextlib.suppress(FileNotFoundError):
+            pid_path.replace(retired_path)
+
+    try:
+        uvloop.run(_serve(server, report_retirement))
+    finally:
+        retired_path.unlink(missing_ok=True)
     return 0
 
 
-async def _until_signalled(server: ApiServer) -> None:
-    task = asyncio.create_task(server.run())
+async def _serve(server: ApiServer, on_retired: Callable[[], None]) -> None:
     loop = asyncio.get_running_loop()
-
-    def stop() -> None:
-        if not task.cancelling():  # A second signal must not interrupt the shutdown.
-            task.cancel()
-
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop)
-    # Exit if the daemon crashes, so that clients queue on the socket until it restarts. The PID is
-    # not passed as a flag, because a downgrade starts an older API process that would reject it.
+        loop.add_signal_handler(number, server.retire)
+    # Retire if the daemon crashes, so that clients queue on the socket until it restarts. The PID
+    # is not a flag, because a downgrade starts an older API process that would reject it.
     if parent := os.environ.get("SWARM_API_PARENT"):
         try:
             ended = libc.pidfd_open(int(parent))
 
             def parent_exited() -> None:
                 loop.remove_reader(ended)
-                stop()
+                server.retire()
 
             loop.add_reader(ended, parent_exited)
         except ProcessLookupError:
-            stop()
-    with contextlib.suppress(asyncio.CancelledError):
-        await task
+            server.retire()
+    await server.run(on_retired)

@@ -11,11 +11,11 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Container, Coroutine
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import structlog
 from cryptography import x509
@@ -31,7 +31,7 @@ from swarmctl.engineapi.access import reading_request
 from swarmctl.engineapi.errors import RefusedError, require_manager
 from swarmctl.engineapi.transport.connection import Connections
 from swarmctl.engineapi.transport.exchange import Exchange, format_refusal
-from swarmctl.engineapi.transport.streams import Stream, race
+from swarmctl.engineapi.transport.streams import Interrupt, Stream, race
 from swarmctl.engineapi.upstream.daemon import Daemon
 from swarmctl.engineapi.upstream.membership import wait_for_leave
 
@@ -86,35 +86,64 @@ class RemoteAccess:
         self._socket = listener
         self._daemon = daemon
         self._connections = connections
-        self._names = names
+        self._names = (listener.getsockname()[0], *names)
+        self._stopping = Interrupt()
+        self._closed = asyncio.Event()
+        self._clients: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
-        with self._socket:
-            while True:
-                await Stream(self._socket).wait_readable()
-                try:
-                    await self._serve_swarm()
-                except RefusedError as error:
-                    _log_outage(error)
-                    await asyncio.sleep(RETRY_SECONDS)
+        async with asyncio.TaskGroup() as group:
+            with self._socket:
+                await self._stopping.run_until_set(self._accept(group))
+            self._closed.set()
 
-    async def _serve_swarm(self) -> None:
-        """Serve the current swarm's clients. Its certificates and connections end with this call.
+    async def stop_accepting(self) -> None:
+        """Release the port. Connected clients stay for as long as they have access."""
+        self._stopping.set()
+        await self._closed.wait()
 
-        Raises RefusedError if the server cannot start.
+    async def wait_for_clients(self) -> None:
+        """Wait until the remaining clients have received their last bytes."""
+        if self._clients:
+            await asyncio.wait(self._clients)
+
+    async def _accept(self, group: asyncio.TaskGroup) -> None:
+        while True:
+            await Stream(self._socket).wait_readable()
+            try:
+                await self._serve_swarm(group)
+            except RefusedError as error:
+                _log_outage(error)
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def _serve_swarm(self, group: asyncio.TaskGroup) -> None:
+        """Accept the current swarm's clients until this node leaves it.
+
+        Their connections and the checks of their access run in ``group``, so that they continue if
+        this call is cancelled. Raises RefusedError if the server cannot start.
         """
         info = await self._daemon.info()
         if not info.manager:
             self._turn_away_clients()
         require_manager(info)
         credentials = await self._credentials(info)
-        server = _Server(self._socket.dup(), credentials, self._connections, self._daemon.cluster)
+
+        def spawn(work: Coroutine[Any, Any, None]) -> None:
+            task = group.create_task(work)
+            self._clients.add(task)
+            task.add_done_callback(self._clients.discard)
+
+        listener = self._socket.dup()
+        server = _Server(listener, credentials, self._connections, self._daemon.cluster, spawn)
 
         async def follow_swarm() -> None:
             await race(self._keep_current(server), wait_for_leave(self._daemon, info.node_id))
-            await server.retire()
+            await server.end_access()
+            for client in self._clients:
+                client.cancel()
 
-        await race(server.run(), follow_swarm())
+        with listener:
+            await race(server.run(), asyncio.wait({group.create_task(follow_swarm())}))
 
     def _turn_away_clients(self) -> None:
         """Close the waiting connections, because only a manager has a certificate to show."""
@@ -144,7 +173,7 @@ class RemoteAccess:
 
     async def _credentials(self, info: local_pb2.InfoResponse) -> Credentials:
         """Get a certificate for the names of this host. Its key never leaves this process."""
-        names = {"localhost", "127.0.0.1", "::1", self._socket.getsockname()[0], *self._names}
+        names = {"localhost", "127.0.0.1", "::1", *self._names}
         names |= {info.hostname, info.advertise_addr, info.data_path_addr} - {""}
         key, csr = new_key_and_csr()
         request = scheduler_pb2.IssueServerCertificateRequest(csr=csr, names=sorted(names))
@@ -173,6 +202,7 @@ class _Server(TlsListener):
         credentials: Credentials,
         connections: Connections,
         cluster: Callable[[], Awaitable[objects_pb2.Cluster]],
+        spawn: Callable[[Coroutine[Any, Any, None]], None],
     ) -> None:
         super().__init__(
             directory=Path(),  # unused, because nothing is relayed to gRPC
@@ -184,12 +214,15 @@ class _Server(TlsListener):
         self.reload(credentials)
         self._connections = connections
         self._cluster = cluster
+        self._spawn = spawn
+        self._streams: dict[RelayConnection, Stream] = {}
+        """The HTTP server's end of each client's connection."""
         self._cluster_id = ""
         self._names: dict[str, str] = {}
         """The user-assigned names of the valid client certificates, keyed by common name."""
         self._leaving: set[RelayConnection] = set()
         """The connections whose last request tells this node to leave the swarm."""
-        self._is_retired = False
+        self._has_left = False
 
     def reload(self, credentials: Credentials) -> None:
         super().reload(credentials)
@@ -201,7 +234,7 @@ class _Server(TlsListener):
 
     def update(self, cluster: objects_pb2.Cluster) -> None:
         """Update the set of valid certificates, and disconnect clients that are not in it."""
-        if self._is_retired:
+        if self._has_left:
             return
         self._cluster_id = cluster.id
         self._names = {
@@ -209,14 +242,33 @@ class _Server(TlsListener):
         }
         self.disconnect(set(self._members.values()) - self._names.keys())
 
-    async def retire(self) -> None:
+    async def end_access(self) -> None:
         """End all access, and wait until a client that made this node leave has its response."""
-        self._is_retired = True
+        self._has_left = True
         self._names = {}
         for client in self._members.keys() - self._leaving:
-            client.abort()
+            self._cut(client)
         if self._leaving:
             await asyncio.wait({client.closed for client in self._leaving}, timeout=LEAVE_SECONDS)
+
+    def disconnect(self, members: Container[str]) -> None:
+        for client, name in tuple(self._members.items()):
+            if name in members:
+                self._cut(client)
+
+    def _cut(self, client: RelayConnection) -> None:
+        """Close a connection, without making it look as if the client had left."""
+        self._streams[client].abandon()
+        client.abort()
+
+    async def _serve(self, sock: socket.socket, peer: Any) -> None:
+        """Serve a client in a task that outlives the listener."""
+        self._spawn(self._serve_detached(socket.socket(fileno=sock.detach()), peer))
+
+    async def _serve_detached(self, sock: socket.socket, peer: Any) -> None:
+        with sock:
+            sock.setblocking(False)
+            await super()._serve(sock, peer)
 
     async def _handshake(self, client: TlsConnection, sock: socket.socket, address: str) -> bool:
         client.half_open = True  # A request and a half-close may arrive with the handshake.
@@ -245,15 +297,17 @@ class _Server(TlsListener):
                 await self._serve_user(client, user)
             finally:
                 del self._members[client]
+                self._streams.pop(client, None)
                 self._leaving.discard(client)
 
     async def _serve_user(self, client: TlsConnection, user: _User) -> None:
         """Relay the decrypted connection to the HTTP server."""
         relay_end, server_end = socket.socketpair()
-        self._connections.add(server_end, partial(self._authorise, client, user))
+        authorise = partial(self._authorise, client, user)
+        self._streams[client] = self._connections.add(server_end, authorise)
         plain = RelayConnection()
         await plain.adopt(relay_end)
-        await relay(client, plain, first_byte=self.limits.first_byte)
+        await relay(client, plain, first_byte=self.limits.first_byte, is_patient=True)
 
     def _authorise(self, client: TlsConnection, user: _User, exchange: Exchange) -> None:
         """Check one request, and log it unless it only reads.

@@ -12,6 +12,7 @@ from swarm.contract import USER_AGENT
 from swarm.docker.activation import users_command
 from swarm.errors import SwarmError
 from swarmctl.engineapi.errors import RefusedError, refusal
+from swarmctl.engineapi.execs import ExecStreams
 from swarmctl.engineapi.handlers import (
     connections,
     containers,
@@ -29,6 +30,7 @@ from swarmctl.engineapi.handlers import (
     volumes,
 )
 from swarmctl.engineapi.page import PREFIX, RemotePage
+from swarmctl.engineapi.parameters import is_true
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.transport import proxy
 from swarmctl.engineapi.transport.exchange import Exchange
@@ -133,20 +135,24 @@ async def _page_not_found(_: Call) -> Response:
 class Dispatcher:
     """Passes each request to its handler or the engine, and converts exceptions to responses."""
 
-    def __init__(self, daemon: Daemon, engine: HostEngine, page: RemotePage) -> None:
+    def __init__(
+        self, daemon: Daemon, engine: HostEngine, page: RemotePage, execs: ExecStreams
+    ) -> None:
         self._daemon = daemon
         self._engine = engine
         self._page = page
+        self._execs = execs
         self._engine_swarm = EngineSwarm(daemon, engine)
 
     async def handle(self, exchange: Exchange) -> None:
         """Answer a request. Raise ConnectionError if the connection breaks."""
         head = exchange.head
         try:
-            if head.method in {"GET", "HEAD"}:
-                await exchange.client.closed.run_until_set(self._route(exchange))
-            else:
-                await self._route(exchange)  # A change is never left half done.
+            with self._execs.guard(exchange):
+                if head.method in {"GET", "HEAD"}:
+                    await exchange.client.closed.run_until_set(self._route(exchange))
+                else:
+                    await self._route(exchange)  # A change is never left half done.
         except ConnectionError:
             raise
         except RefusedError as error:
@@ -163,8 +169,12 @@ class Dispatcher:
 
     async def _route(self, exchange: Exchange) -> None:
         head = exchange.head
+        if exchange.upstream is not None:  # A retired process has forwarded the request.
+            await proxy.relay(exchange, exchange.upstream)
+            return
         if head.method == "GET" and head.path.startswith(PREFIX):
-            await proxy.forward(exchange, head, await self._page.open_socket())
+            exchange.follows = True
+            await proxy.forward(exchange, head, await self._page.open_socket(), is_movable=False)
             return
         # The swarm command polls with GET, and a stream reconnects long after its request.
         is_poll = head.method == "GET" and head.header("User-Agent") == USER_AGENT
@@ -204,6 +214,8 @@ class Dispatcher:
         query = translate_query(gap, head.method, path, head.query)
         if (head.method, path) == ("POST", "/build"):
             query = await containers.build_query(self._call(exchange, version, path), query)
+        if head.method == "GET" and path.endswith("/logs"):
+            exchange.follows = is_true(exchange.query.get("follow", ""))
         _, encoded_path = split(head.path)
         head = head._replace(path=f"/v{text(gap.engine)}{encoded_path}", query=query)
         await proxy.forward(exchange, head, await self._engine.open_socket())

@@ -15,7 +15,7 @@ from support.lab.cluster import Cluster
 from support.waiting import eventually
 
 from agent.lifecycle.crashes import STARTS_FILE
-from agent.lifecycle.processes import API_PID_FILE
+from swarm.contract import API_PID_FILE
 from swarmctl.lab import processes
 from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from email.utils import formatdate
 from functools import cached_property, lru_cache
 from http.client import responses as reasons
-from typing import Final
+from typing import Any, Final
 from urllib.parse import parse_qsl
 
 import h11
@@ -17,7 +17,7 @@ import h11
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.transport.head import CACHED_HEADS, MAX_CACHED_HEAD, Head
 from swarmctl.engineapi.transport.responses import Response, StreamResponse, answer
-from swarmctl.engineapi.transport.streams import ClientStream, race
+from swarmctl.engineapi.transport.streams import ClientStream, Stream, race
 from swarmctl.engineapi.versions import VERSION, text
 
 MAX_BODY: Final = 4 << 20
@@ -34,6 +34,10 @@ NO_BODY_STATUSES: Final = frozenset({204, 304})
 _COMMON_HEADERS: Final = {"Api-Version": text(VERSION), "Ostype": "linux", "Server": "Overswarm"}
 
 
+def never() -> bool:
+    return False
+
+
 class Exchange:
     """Reads the body of a request, and sends its response.
 
@@ -47,6 +51,12 @@ class Exchange:
         is_request_complete: whether the whole request body has been read.
         is_response_started: whether it is too late to send an error response.
         is_response_complete: whether the whole response has been sent.
+        follows: whether the response waits for future data, which the client can ask for again.
+        can_move: returns whether another process could continue the request at this moment. It
+            would get the next three attributes.
+        position: how far the response has got, as JSON. Its keys are up to the handler or proxy.
+        upstream: the connection to the server to which the request is being forwarded.
+        lock: the descriptor of a file that stays locked for as long as the request lasts.
     """
 
     def __init__(self, client: ClientStream, head: Head, parser: h11.Connection | None) -> None:
@@ -67,6 +77,11 @@ class Exchange:
         self.is_request_complete = parser is None
         self.is_response_started = False
         self.is_response_complete = False
+        self.follows = False
+        self.can_move: Callable[[], bool] = never
+        self.position: dict[str, Any] = {}
+        self.upstream: Stream | None = None
+        self.lock: int | None = None
 
     # The request
 
@@ -149,7 +164,7 @@ class Exchange:
         await self._discard_body()
         if isinstance(response, StreamResponse):
             await self._send_stream(response)
-        else:
+        elif not self.is_response_started:  # Otherwise a resumed stream has failed, and breaks off.
             await self._send_whole(response)
 
     async def _send_whole(self, response: Response) -> None:
@@ -167,22 +182,33 @@ class Exchange:
             headers["Transfer-Encoding"] = "chunked"
         else:
             self.keep_alive = False
-        headers |= self.start_response()
-        await self.client.write(_format_head(self.head.protocol, 200, headers))
+        if not self.is_response_started:
+            headers |= self.start_response()
+            await self.client.write(_format_head(self.head.protocol, 200, headers))
         writing = asyncio.Lock()
+        writers = 0
 
         async def write(data: bytes) -> None:
+            nonlocal writers
             if data and is_chunked:
                 data = b"%x\r\n%b\r\n" % (len(data), data)
+            writers += 1
             async with writing:
                 await self.client.write(data)
+            writers -= 1
 
         async def wait_for_half_close() -> None:
             await self.client.half_closed.wait()
             await writing.acquire()  # End the stream between two chunks.
 
         if response.follows:
-            await race(response.produce(write), wait_for_half_close())
+            self.follows = True
+            # What a slow client has yet to read may no longer be available to another process.
+            self.can_move = lambda: response.is_resumable and not writers
+            try:
+                await race(response.produce(write), wait_for_half_close())
+            finally:
+                self.can_move = never
         else:
             await response.produce(write)
         if is_chunked:

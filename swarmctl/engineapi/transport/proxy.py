@@ -4,6 +4,9 @@ Bodies are relayed with their original framing, because some clients expect one 
 chunk. Each request has an upstream connection of its own, and the bytes that follow a request are
 relayed only if the server turns the connection into a tunnel, as for terminals and BuildKit.
 An HTTP/2 connection, on which Docker 29.2 and later serve BuildKit, is a tunnel from its start.
+
+Whenever a relay waits, all of its state is in the exchange and the two streams. So another process
+can continue it (``succession``).
 """
 
 from __future__ import annotations
@@ -16,7 +19,8 @@ from typing import Final
 import h11
 
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.transport.exchange import NO_BODY_STATUSES, Exchange
+from swarmctl.engineapi.transport import framing
+from swarmctl.engineapi.transport.exchange import NO_BODY_STATUSES, Exchange, never
 from swarmctl.engineapi.transport.head import Head, read_head
 from swarmctl.engineapi.transport.streams import Stream, race
 
@@ -26,36 +30,38 @@ HALF_CLOSE_SECONDS: Final = 1.0
 _SWITCHING_PROTOCOLS: Final = 101
 
 
-async def forward(exchange: Exchange, head: Head, upstream: socket.socket) -> None:
-    """Send a request upstream with the given head, relay the response, and close ``upstream``."""
-    if exchange.head.is_http2:
-        with upstream:
-            await _relay_http2(exchange, Stream(upstream))
-        return
+async def forward(
+    exchange: Exchange, head: Head, upstream: socket.socket, *, is_movable: bool = True
+) -> None:
+    """Send a request upstream with the given head, relay the response, and close ``upstream``.
+
+    ``is_movable`` must be false if the server ends with this process.
+    """
+    if exchange.is_response_started:
+        upstream.close()
+        raise ConnectionAbortedError("only a handler can resume a handler's stream")
     # Go ignores Transfer-Encoding in HTTP/1.0, so it could read the body as a second request.
     has_ambiguous_body = head.protocol == "1.0" and bool(head.values(b"transfer-encoding"))
-    if has_ambiguous_body or b"upgrade" not in head.tokens(b"connection"):
+    if exchange.head.is_http2:
+        head = exchange.head
+        exchange.start_response()
+    elif has_ambiguous_body or b"upgrade" not in head.tokens(b"connection"):
         others = head.without(b"connection").headers
         head = head._replace(headers=[*others, (b"Connection", b"close")])
-    with upstream:
-        relay = _Relay(exchange, Stream(upstream))
-        await race(relay.send_request(head), relay.send_response())
+    exchange.position = {"is_tunnel": head.is_http2, "body": None}
+    await relay(exchange, Stream(upstream, unsent=bytes(head)), is_movable=is_movable)
 
 
-async def _relay_http2(exchange: Exchange, upstream: Stream) -> None:
-    """Relay a connection unchanged, until the server closes it or the client has gone."""
-    client = exchange.client
-
-    async def send() -> None:
-        with contextlib.suppress(ConnectionError):  # The server may still have sent its refusal.
-            await _copy(client, upstream)
-            upstream.write_eof()
-        await client.closed.wait()
-
-    exchange.start_response()
-    client.unread(bytes(exchange.head))
-    await race(send(), _copy(upstream, client))
-    exchange.is_response_complete = True
+async def relay(exchange: Exchange, upstream: Stream, *, is_movable: bool = True) -> None:
+    """Continue a forwarded request from its position, and close ``upstream``."""
+    directions = _Relay(exchange, upstream)
+    exchange.upstream = upstream
+    exchange.can_move = directions.can_move if is_movable else never
+    try:
+        await race(directions.send_request(), directions.send_response())
+    finally:
+        exchange.can_move = never
+        upstream.socket.close()
 
 
 class _Relay:
@@ -65,13 +71,21 @@ class _Relay:
         self._exchange = exchange
         self._client = exchange.client
         self._upstream = upstream
+        self._is_reading_head = False
         self._tunnel = asyncio.Event()
+        if exchange.position["is_tunnel"]:
+            self._tunnel.set()
 
-    async def send_request(self, head: Head) -> None:
+    def can_move(self) -> bool:
+        """Return whether no parser holds a part of the request or the response."""
+        is_uploading = not (self._exchange.is_request_complete or self._tunnel.is_set())
+        return not is_uploading and not self._is_reading_head
+
+    async def send_request(self) -> None:
         """Relay the request and any input for a tunnel. Return when the client has gone."""
         # A server that stops reading may still have sent a response.
         with contextlib.suppress(ConnectionError):
-            await self._upstream.write(bytes(head))
+            await self._upstream.flush()
             await self._send_body()
             await race(self._tunnel.wait(), self._client.closed.wait(), self._wait_for_half_close())
             if self._tunnel.is_set():
@@ -99,18 +113,35 @@ class _Relay:
     async def send_response(self) -> None:
         """Relay the response. Raise ConnectionError if either side closes before its end."""
         exchange = self._exchange
+        await self._client.flush()
+        if not exchange.is_response_started:
+            await self._send_head()
+        body: framing.Body | None = exchange.position["body"]
+        if body is None:
+            await _copy(self._upstream, self._client)
+        else:
+            while not framing.is_complete(body):
+                data = await self._upstream.read()
+                if not data:
+                    raise ConnectionResetError("the response is incomplete")
+                framing.advance(body, data)
+                await self._client.write(data)
+        exchange.is_response_complete = True
+
+    async def _send_head(self) -> None:
+        exchange = self._exchange
         raw_head, response = await self._read_final_head()
         headers = dict(response.headers)
         is_upgrade = response.status_code == _SWITCHING_PROTOCOLS
-        body: _FixedBody | _ChunkedBody | None = None
+        body = None
         if is_upgrade:
             pass
         elif exchange.head.method == "HEAD" or response.status_code in NO_BODY_STATUSES:
-            body = _FixedBody(0)
+            body = framing.fixed_body(0)
         elif b"transfer-encoding" in headers:
-            body = _ChunkedBody()
+            body = framing.chunked_body()
         elif b"content-length" in headers:
-            body = _FixedBody(int(headers[b"content-length"]))
+            body = framing.fixed_body(int(headers[b"content-length"]))
 
         if body is None:  # The response lasts as long as the connection.
             exchange.keep_alive = False
@@ -118,17 +149,10 @@ class _Relay:
             # "attach" and "exec" take over the connection even if the client asks for no upgrade.
             if is_upgrade or exchange.head.method == "POST":
                 self._tunnel.set()
-            await self._client.write(raw_head)
-            await _copy(self._upstream, self._client)
         else:
-            await self._client.write(_replace_connection(raw_head, exchange.start_response()))
-            while not body.is_complete:
-                data = await self._upstream.read()
-                if not data:
-                    raise ConnectionResetError("the response is incomplete")
-                body.feed(data)
-                await self._client.write(data)
-        exchange.is_response_complete = True
+            raw_head = _replace_connection(raw_head, exchange.start_response())
+        exchange.position = {"is_tunnel": self._tunnel.is_set(), "body": body}
+        await self._client.write(raw_head)
 
     async def _read_final_head(self) -> tuple[bytes, h11.Response | h11.InformationalResponse]:
         """Return the head of the response, after relaying interim ones such as 100 Continue."""
@@ -137,60 +161,19 @@ class _Relay:
             parser = h11.Connection(h11.CLIENT)
             offer = [("Host", "engine"), ("Upgrade", "tcp")]
             parser.send(h11.Request(method="GET", target="/", headers=offer))
+            await self._upstream.wait_readable()
+            self._is_reading_head = True
             try:
                 raw_head = await read_head(self._upstream)
                 parser.receive_data(raw_head)
                 response = parser.next_event()
             except (RefusedError, h11.RemoteProtocolError):
                 raise RefusedError(503, "the container engine sent no valid response") from None
+            self._is_reading_head = False
             assert isinstance(response, h11.Response | h11.InformationalResponse)  # noqa: S101
             if isinstance(response, h11.Response) or response.status_code == _SWITCHING_PROTOCOLS:
                 return raw_head, response
             await self._client.write(raw_head)
-
-
-class _FixedBody:
-    """Finds the end of a response body of known length."""
-
-    def __init__(self, length: int) -> None:
-        self._remaining = length
-
-    @property
-    def is_complete(self) -> bool:
-        return self._remaining <= 0
-
-    def feed(self, data: bytes) -> None:
-        self._remaining -= len(data)
-
-
-class _ChunkedBody:
-    """Finds the end of a chunked response body from a trusted server.
-
-    It skips the chunks instead of decoding them with h11, because a log has one for every line.
-    """
-
-    def __init__(self) -> None:
-        self.is_complete = False
-        self._in_trailers = False
-        self._partial_line = b""
-        self._to_skip = 0
-
-    def feed(self, data: bytes) -> None:
-        data = self._partial_line + data
-        position = self._to_skip
-        while (end := data.find(b"\r\n", position)) >= 0:
-            line = data[position:end]
-            position = end + 2
-            if self._in_trailers:
-                self.is_complete = not line
-                continue
-            size = int(line.partition(b";")[0], 16)
-            if size:
-                position += size + 2
-            else:
-                self._in_trailers = True
-        self._partial_line = data[position:]
-        self._to_skip = max(position - len(data), 0)
 
 
 def _replace_connection(raw_head: bytes, headers: dict[str, str]) -> bytes:

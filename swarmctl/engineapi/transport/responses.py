@@ -34,11 +34,14 @@ class StreamResponse:
         produce: writes the body. It is cancelled when the client leaves.
         follows: whether the stream waits for future data. Such a stream also ends when the client
             half-closes, as on dockerd, because that is all an SSH tunnel does when its user leaves.
+        is_resumable: whether the handler can continue the stream in another process. It must keep
+            what it needs for that in ``Exchange.position``.
     """
 
     content_type: str
     produce: Callable[[Write], Coroutine[Any, Any, None]]
     follows: bool
+    is_resumable: bool = False
 
 
 def answer(value: object = None, status: int = 200) -> Response:

@@ -17,18 +17,39 @@ class Stream:
 
     An asyncio transport would read ahead, which prevents handing the socket to another process. It
     would also discard an unread response when a write fails.
+
+    Attributes:
+        is_abandoned: whether we have cut the connection, or passed it to another process.
     """
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: socket.socket, unread: bytes = b"", unsent: bytes = b"") -> None:
         sock.setblocking(False)
         self.socket = sock
+        self.is_abandoned = False
         self._loop = asyncio.get_running_loop()
-        self._unread = b""
+        self._unread = unread
+        self._unsent = bytearray(unsent)
         self._has_yielded = False
 
     @property
     def has_buffered_data(self) -> bool:
         return bool(self._unread)
+
+    @property
+    def buffers(self) -> tuple[bytes, bytes]:
+        """The bytes that were pushed back, and those that a write has yet to send."""
+        return self._unread, bytes(self._unsent)
+
+    def abandon(self) -> None:
+        """Leave the socket alone from now on. Reads and writes raise ConnectionError."""
+        self.is_abandoned = True
+
+    def _require_ownership(self) -> None:
+        if self.is_abandoned:
+            raise ConnectionAbortedError("the connection was cut or handed over")
+
+    async def wait_writable(self) -> None:
+        await self._wait(self._loop.add_writer, self._loop.remove_writer)
 
     async def wait_readable(self) -> None:
         """Wait for data or EOF, without consuming either."""
@@ -45,6 +66,7 @@ class Stream:
             data, self._unread = self._unread, b""
             return data
         while True:
+            self._require_ownership()
             try:
                 return self.socket.recv(READ_SIZE)
             except BlockingIOError:
@@ -58,15 +80,21 @@ class Stream:
 
     async def write(self, data: bytes) -> None:
         """Send all of ``data``. Raise ConnectionError if the peer has closed the socket."""
-        unsent = memoryview(data)
-        while unsent:
+        self._unsent += data
+        await self.flush()
+
+    async def flush(self) -> None:
+        """Finish a write that was interrupted, possibly in another process."""
+        while self._unsent:
+            self._require_ownership()
             try:
-                unsent = unsent[self.socket.send(unsent) :]
+                del self._unsent[: self.socket.send(self._unsent)]
             except BlockingIOError:
-                await self._wait(self._loop.add_writer, self._loop.remove_writer)
+                await self.wait_writable()
 
     def write_eof(self) -> None:
         with contextlib.suppress(OSError):
+            self._require_ownership()
             self.socket.shutdown(socket.SHUT_WR)
 
     async def _wait(self, add: Callable[..., object], remove: Callable[[int], object]) -> None:
@@ -119,8 +147,8 @@ class ClientStream(Stream):
         closed: the client has gone. This implies ``half_closed``.
     """
 
-    def __init__(self, sock: socket.socket) -> None:
-        super().__init__(sock)
+    def __init__(self, sock: socket.socket, unread: bytes = b"", unsent: bytes = b"") -> None:
+        super().__init__(sock, unread, unsent)
         self.half_closed = asyncio.Event()
         self.closed = Interrupt()
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from swarm.net.sockets import listen_unix
 from swarmctl.engineapi.server import ApiServer
-from swarmctl.engineapi.transport import connection, proxy
+from swarmctl.engineapi.transport import connection, framing, proxy
 from swarmctl.engineapi.transport.exchange import MAX_BODY
 
 
@@ -27,8 +27,8 @@ class Host:
         self.writers = []
 
     def start(self):
-        server = ApiServer(self.listener.dup(), self.folder / "none", [self.folder / "engine"])
-        self.task = asyncio.create_task(server.run())
+        self.server = ApiServer(self.listener.dup(), self.folder / "none", [self.folder / "engine"])
+        self.task = asyncio.create_task(self.server.run())
 
     async def stop(self):
         self.task.cancel()
@@ -158,7 +158,8 @@ async def test_connections_and_requests_survive_a_restart(host, monkeypatch):
     busy = await host.send("POST /slow HTTP/1.1\n\n")
     await host.entered.wait()
     asyncio.get_running_loop().call_later(0.05, host.proceed.set)
-    await host.stop()
+    host.server.retire()
+    await host.task
     assert (await busy[0].readuntil(b"\r\n\r\n0\r\n\r\n")).startswith(b"HTTP/1.1 200")
     for _, writer in (idle, busy):
         writer.write(b"POST /echo HTTP/1.1\r\nContent-Length: 5\r\n\r\nagain")
@@ -171,8 +172,8 @@ async def test_connections_and_requests_survive_a_restart(host, monkeypatch):
 def test_the_end_of_a_chunked_body_is_found_wherever_it_is_split(chunks, step):
     data = b"".join(b"%x;a\r\n%b\r\n" % (len(chunk), chunk) for chunk in chunks)
     data += b"0\r\nTrailer: 1\r\n\r\n"
-    body = proxy._ChunkedBody()
+    body = framing.chunked_body()
     for start in range(0, len(data), step):
-        assert not body.is_complete
-        body.feed(data[start : start + step])
-    assert body.is_complete
+        assert not framing.is_complete(body)
+        framing.advance(body, data[start : start + step])
+    assert framing.is_complete(body)
