@@ -829,6 +829,7 @@ class SlotState:
     vacated: bool = False
     move_to: str = ""
     moved_task: str = ""
+    running_at: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -56,7 +56,8 @@ def _task_at(task: Task, now: int) -> Task:
         task = replace(task, status=replace(status, applied_at=now, healthy_at=healthy_at))
     if state is None:
         return task
-    if max(state.start_at or 0, state.settled_at or 0, *state.restarted_at) <= now + TOLERANCE:
+    times = (state.start_at, state.settled_at, state.running_at, *state.restarted_at)
+    if max(time or 0 for time in times) <= now + TOLERANCE:
         return task
     latest_start = now
     if task.desired_state != TaskState.RUNNING or not task.node_id:  # its delay may not be over
@@ -65,6 +66,7 @@ def _task_at(task: Task, now: int) -> Task:
         state,
         start_at=state.start_at and min(state.start_at, latest_start),
         settled_at=state.settled_at and min(state.settled_at, now),
+        running_at=state.running_at and min(state.running_at, now),
         restarted_at=tuple(min(time, now) for time in state.restarted_at),
     )
     return task if corrected == state else replace(task, slot_state=corrected)

@@ -1,9 +1,9 @@
 """Paces rolling updates, and detects when they fail or complete. This module does no I/O.
 
 An update advances, fails and restarts tasks by Docker's rules and on Docker's facts: its periods
-begin when a task becomes healthy. The wait for a task to listen only delays the stop of a serving
-task, and the report that the update is complete. ``docs/reference/scheduler.md`` names the
-exceptions.
+begin when a task becomes healthy. The wait for a task to listen delays the stop of a serving task,
+the end of a server's monitoring period, and the report that the update is complete.
+``docs/reference/scheduler.md`` names the exceptions.
 
 An update is identified by its start time, and its progress is in the states of the slots. The
 service is written only when the status changes.
@@ -34,7 +34,7 @@ from swarm.compat_messages import describe_old_version, reason_of, split_obstacl
 from swarm.model import Service, SlotState, Task, TaskReason, TaskState, UpdateState, UpdateStatus
 from swarm.reports.rollout import OldVersion, RolloutWait
 from swarm.settings import addressing
-from swarm.specs import container_of, update_config_of
+from swarm.specs import container_of, restart_policy_of, update_config_of
 
 
 class Update:
@@ -107,12 +107,27 @@ class Update:
             if has_ended or head.status.state is TaskState.RUNNING:
                 # Unlike on Docker, the monitoring period does not excuse a task that never serves.
                 failed = is_suspect and not has_succeeded(head, monitor)
-                failed_task = head.id if failed else ""
-                slot.remember(update=self._id, settled_at=healthy_at, failed_task=failed_task)
+                slot.remember(
+                    update=self._id,
+                    settled_at=healthy_at,
+                    running_at=None if has_ended else status_time(head),
+                    failed_task=head.id if failed else "",
+                )
             return
-        is_early = status_time(head) <= min(state.settled_at, healthy_at) + monitor
-        if is_suspect and is_early and not state.failed_task:
-            slot.remember(failed_task=head.id)
+        if is_suspect and not state.failed_task:
+            end = max(min(state.settled_at, healthy_at) + monitor, self._server_monitor_end(slot))
+            if status_time(head) <= end:
+                slot.remember(failed_task=head.id)
+
+    def _server_monitor_end(self, slot: Slot) -> int:
+        """Return when a slot's new task has served for the monitoring period, or 0 for a job.
+
+        A server gets no request before it listens, which can be long after it is healthy.
+        """
+        running_at = slot.state.running_at
+        if running_at is None or slot.head is None or _may_be_job(self._service, slot.head):
+            return 0
+        return running_at + self.config.monitor
 
     def failure(self, slots: Sequence[Slot]) -> UpdateStatus | None:
         """Return the new status if more slots have failed than the service tolerates."""
@@ -250,7 +265,7 @@ class Update:
         for slot in filter(self._is_member, slots):
             if Effect.UNDER_WAY in self.effects(slot):
                 return None
-            end = max(end, _healthy_at(slot) + self._last_monitor)
+            end = max(end, _healthy_at(slot) + self._last_monitor, self._server_monitor_end(slot))
         return end
 
     def delay_end(self, slots: Sequence[Slot]) -> int | None:
@@ -294,6 +309,14 @@ def _healthy_at(slot: Slot) -> int:
     if slot.state.settled_at is not None:
         return slot.state.settled_at
     return (slot.head and slot.head.status.healthy_at) or 0
+
+
+def _may_be_job(service: Service, task: Task) -> bool:
+    """Return whether a task publishes no port, and has exited with 0 or is meant to run once."""
+    endpoint = service.spec.endpoint
+    if endpoint and endpoint.ports:
+        return False
+    return task.status.state is TaskState.COMPLETE or not restart_policy_of(task.spec).after_failure
 
 
 def _is_between_runs(slot: Slot) -> bool:

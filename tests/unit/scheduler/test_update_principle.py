@@ -80,18 +80,48 @@ def test_a_serving_slot_waits_until_the_previous_task_listens(world, start_first
 # Failing
 
 
-@pytest.mark.parametrize(("monitor", "state"), [(5, "completed"), (12, "paused")])
-@pytest.mark.parametrize("worker", [Worker.CURRENT, Worker.DOCKER])
-def test_the_monitoring_period_begins_when_a_task_is_healthy(world, worker, monitor, state):
-    use(world, worker)
-    deploy(world, world.spec("web", replicas=2))
-    spec = world.spec("web", replicas=2, behaviour="listens late", monitor=monitor)
+@pytest.mark.parametrize(
+    ("settings", "ending", "seconds", "state"),
+    [
+        ({}, TaskState.FAILED, 4, "paused"),
+        ({}, TaskState.FAILED, 6, "completed"),
+        ({"condition": "on_failure"}, TaskState.FAILED, 4, "paused"),
+        ({"host_port": 80}, TaskState.COMPLETE, 4, "paused"),
+        ({"host_port": 80, "condition": "none"}, TaskState.FAILED, 4, "paused"),
+        # A job has Docker's period, which begins when it is healthy.
+        ({}, TaskState.COMPLETE, 1, "completed"),
+        ({"condition": "on_failure"}, TaskState.COMPLETE, 1, "completed"),
+        ({"condition": "none"}, TaskState.FAILED, 1, "completed"),
+        ({"monitor": 12}, TaskState.COMPLETE, 1, "paused"),
+    ],
+)
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_server_is_monitored_after_it_listens(world, replicas, settings, ending, seconds, state):
+    deploy(world, world.spec("web", replicas=replicas))
+    spec = world.spec("web", replicas=replicas, behaviour="listens late", **settings)
     world.update("web", lambda _: spec)
-    seconds_until(world, lambda: len(world.agents.healthy) == 3)
-    world.run(LISTEN_WAIT / 1000 + 1)
-    end(world, tasks(world)[2])
+    seconds_until(world, lambda: any(task.spec == spec.task for task in running(world)))
+    world.run(seconds)
+    world.change_leader()
+    end(world, tasks(world)[replicas], ending)
     world.run(60)
     assert status(world) == state
+
+
+@BOTH_ORDERS
+@ALL_WORKERS
+@pytest.mark.parametrize("parallelism", [0, 1])
+def test_a_release_that_listens_late_and_crashes_is_rolled_back(
+    world, worker, start_first, parallelism
+):
+    use(world, worker)
+    sound = world.spec("web", replicas=6)
+    deploy(world, sound)
+    settings = {"action": "rollback", "start_first": start_first, "parallelism": parallelism}
+    deploy(world, world.spec("web", replicas=6, behaviour="listens late and crashes", **settings))
+    world.run(120)
+    assert status(world) == "rollback_completed"
+    assert [task.spec for task in running(world)] == [sound.task] * 6
 
 
 def test_a_late_crash_does_not_count_once_the_last_slot_has_begun(world):

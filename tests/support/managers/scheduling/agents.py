@@ -16,6 +16,9 @@ LISTEN_WAIT = 8000
 """Milliseconds for which a program that listens late is healthy before it listens."""
 
 _SHORT_ENDS = {"finishes": TaskState.COMPLETE, "aborts": TaskState.FAILED}
+_LATE_LISTENERS = ("listens late", "listens late and crashes")
+_CRASH_DELAYS = {"crashes": 500, "crashes later": 15_000, "listens late and crashes": 1000}
+"""Milliseconds for which each kind of crashing program is running."""
 _EARLY_ENDS = {
     "rejected": TaskState.REJECTED,
     "fails unstarted": TaskState.FAILED,
@@ -184,13 +187,13 @@ class Agents:
             return
         if behaviour in _SHORT_ENDS:
             after(SHORT_RUN, lambda: self._exit(container, _SHORT_ENDS[behaviour]))
-        is_unready = behaviour in {*_SHORT_ENDS, "listens late"}
+        is_unready = behaviour in {*_SHORT_ENDS, *_LATE_LISTENERS}
         if not is_unready or self.worker_of(task) is Worker.DOCKER:
             self._listened(container)
             return
         if self.worker_of(task) is Worker.CURRENT:
             self._report(task, TaskState.STARTING)
-        if behaviour == "listens late":
+        if behaviour in _LATE_LISTENERS:
             after(LISTEN_WAIT, lambda: self._listened(container))
 
     def _listened(self, container):
@@ -199,8 +202,8 @@ class Agents:
         behaviour, after = self._behaviour(container), self._world.clock.after
         container.state = TaskState.RUNNING
         self._report(container.task, TaskState.RUNNING)
-        if behaviour in {"crashes", "crashes later"}:
-            after(500 if behaviour == "crashes" else 15_000, lambda: self._exit(container))
+        if behaviour in _CRASH_DELAYS:
+            after(_CRASH_DELAYS[behaviour], lambda: self._exit(container))
         elif behaviour == "hangs":
             return
         elif behaviour == "exits" or container.task.job_iteration is not None:

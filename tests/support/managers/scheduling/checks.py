@@ -461,8 +461,11 @@ class Checker:
         elif state not in OWN_ENDS or old.status.state > RUNNING:
             return
         ran_for = lifetime = time - self._running_since.get(task.id, time)
-        if task.id in self._running_since and getattr(task.status, "healthy_at", None):
-            lifetime = time - task.status.healthy_at  # The monitoring period began then.
+        revision = self._world.revision_of(task.spec)
+        is_one_off = state is TaskState.COMPLETE or revision.condition == "none"
+        is_job = is_one_off and not revision.host_port
+        if is_job and task.id in self._running_since and getattr(task.status, "healthy_at", None):
+            lifetime = time - task.status.healthy_at  # A job's monitoring period began then.
         self._lifetimes[task.id] = lifetime
         if record.revision != revision_of(task):
             record.taken &= state is not RUNNING or task.desired_state > RUNNING
@@ -477,7 +480,7 @@ class Checker:
         record.taken = False
         if state is not RUNNING:
             record.ended, record.ran_for = task, ran_for
-            monitor = self._world.revision_of(task.spec).monitor * SECOND
+            monitor = revision.monitor * SECOND
             is_first = task.meta.created_at <= record.created_at
             has_failed = not (self._has_finished(task) or self.versions.has_outlasted(task))
             record.failed_early |= has_failed and is_first and lifetime < monitor - SECOND // 5

@@ -25,7 +25,7 @@ MODES = ("replicated",) * 5 + ("global",) * 3 + ("job", "global job")
 FAULTY = (
     *("slow", "rejected", "fails unstarted", "only on n2", "finishes"),
     *("crashes", "crashes later", "exits", "first crashes"),
-    *("aborts", "listens late", "never healthy"),
+    *("aborts", "listens late", "listens late and crashes", "never healthy"),
 )
 FAILING_UPDATES = (
     ("good", "only on n2", "any"),

@@ -33,8 +33,8 @@ class Revision:
     ``hangs``, ``fails to start``, or an end while it is prepared: ``rejected``,
     ``fails unstarted``, ``dropped``, ``only on n2`` (other nodes reject it). ``finishes`` and
     ``aborts`` exit with 0 and 1 before their node has stopped waiting for them to listen.
-    ``listens late`` is healthy long before it listens, and ``never healthy`` fails before it has
-    passed its health check."""
+    ``listens late`` is healthy long before it listens, as is ``listens late and crashes``.
+    ``never healthy`` fails before it has passed its health check."""
     condition: str = "any"
     delay: int = 5
     attempts: int = 0
