@@ -5,6 +5,7 @@ Start reading at ``client`` or ``convert``.
 - ``client`` calls a container engine. ``upgrade`` opens raw streams to it, and ``frames`` encodes
   and decodes container output.
 - ``sockets`` opens all connections, and ``activation`` keeps them from starting a stopped Docker.
+- ``containers`` has the types of an engine's container descriptions.
 - ``convert`` translates between SwarmKit's messages and Docker's JSON, using the tables in
   ``json_fields`` and ``json_enums``. ``go_json`` parses requests, and ``times`` formats timestamps.
 - ``template`` implements Go templates, with ``template_functions``, ``template_costs``,
