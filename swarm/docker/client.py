@@ -54,7 +54,7 @@ class Engine:
     be a separate chunk.
     """
 
-    def __init__(self, path: Path, *, timeout: float = 30.0, chunked: bool = True) -> None:
+    def __init__(self, path: Path, *, timeout: float | None = 30.0, chunked: bool = True) -> None:
         self.path = path
         self._http = aiohttp.ClientSession(
             "http://engine",
@@ -99,9 +99,7 @@ class Engine:
         async with self._request("GET", "/_ping", None, None, None, None) as response:
             return response.headers
 
-    async def forward(
-        self, method: str, path: str, body: object, *, patient: bool = False
-    ) -> tuple[int, str, bytes]:
+    async def forward(self, method: str, path: str, body: object) -> tuple[int, str, bytes]:
         """Forward a request and return the response's status, content type and body.
 
         An error status does not raise an exception.
@@ -110,13 +108,11 @@ class Engine:
             method: GET, POST or DELETE.
             path: the URL-encoded path and query string.
             body: JSON, or None.
-            patient: disables the response timeout.
         """
         self._require_open()
         url = URL(path, encoded=True)
-        limit = _ENDLESS if patient else self._http.timeout
         try:
-            async with self._http.request(method, url, json=body, timeout=limit) as response:
+            async with self._http.request(method, url, json=body) as response:
                 data = await _read(response)
                 return response.status, response.headers.get("Content-Type", ""), data
         except (TimeoutError, aiohttp.ClientError) as error:

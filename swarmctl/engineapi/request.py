@@ -61,10 +61,11 @@ class Call:
     def from_docker_command(self) -> bool:
         return self.exchange.head.header("User-Agent").startswith("Docker-Client/")
 
-    @property
-    def needs_daemon(self) -> bool:
-        """Whether only the daemon can answer: the host has no engine, or ``swarm`` is asking."""
-        return self.engine.find() is None or self.exchange.head.header("User-Agent") == USER_AGENT
+    async def needs_daemon(self) -> bool:
+        """Return whether only the daemon can answer: ``swarm`` asks, or there is no engine."""
+        return (
+            self.exchange.head.header("User-Agent") == USER_AGENT or await self.engine.is_absent()
+        )
 
     def flag(self, name: str) -> bool:
         return is_true(self.query.get(name, ""))
@@ -94,22 +95,14 @@ class Call:
     async def gap(self) -> VersionGap:
         return await self.engine.gap(self.version)
 
-    async def ask_engine(
-        self, body: Json | None = None, *, query: str = "", patient: bool = False
-    ) -> Response:
-        """Forward this request to the host's engine, optionally with a different query.
-
-        ``patient`` disables the timeout. Requests other than GET never time out, because the engine
-        would complete the change anyway.
-        """
+    async def ask_engine(self, body: Json | None = None, *, query: str = "") -> Response:
+        """Forward this request to the host's engine, optionally with a different query."""
         path = f"/v{text((await self.gap()).engine)}{quote(self.path)}"
         query = query or self.exchange.head.query
         if query:
             path += f"?{query}"
         method = self.exchange.head.method
-        status, content_type, data = await self.engine.forward(
-            method, path, body, patient=patient or method != "GET"
-        )
+        status, content_type, data = await self.engine.forward(method, path, body)
         headers = {"Content-Type": content_type} if content_type else {}
         return Response(status=status, body=data, headers=headers)
 

@@ -29,6 +29,14 @@ VERSION: Final[Version] = (1, 52)
 It is the latest one that changed the swarm routes. Docker 29.0 clients require at least 1.44.
 """
 
+MAX_VERSION: Final[Version] = (1, 55)
+"""Newest API version that is offered, provided that the engine supports it.
+
+Later versions might change the routes that we handle.
+"""
+
+MIN_VERSION: Final[Version] = (1, 24)
+
 _NEW_PARAMETERS: Final = (
     ((1, 42), "POST /containers/.+/(stop|restart)", "signal"),
     ((1, 46), "POST /images/.+/push", "platform"),

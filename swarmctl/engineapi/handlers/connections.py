@@ -11,8 +11,12 @@ import json
 import re
 from dataclasses import replace
 from typing import Final
-from urllib.parse import quote
 
+from swarm.docker.containers import (
+    ContainerJson,
+    ListedContainer,
+    endpoints_of,
+)
 from swarm.docker.convert import Json, fields
 from swarm.docker.network_copies import original_name
 from swarmctl.engineapi.errors import RefusedError, not_found
@@ -24,6 +28,7 @@ from swarmctl.engineapi.networking.references import ResolvedNetwork, resolve_ne
 from swarmctl.engineapi.parameters import set_key
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.transport.responses import Response
+from swarmctl.engineapi.upstream.containers import find_container
 from swarmctl.engineapi.versions import check_connect
 
 UNDO_SECONDS: Final = 15.0
@@ -45,15 +50,15 @@ async def connect(call: Call) -> Response:
     if network.in_engine is None and network.stored and network.stored.spec.attachable:
         await wait_for_engine(call, [name])
     name = await copy_for(call, name, endpoint)
-    container = await _inspect(call, body)
+    container = await _find(call, body)
     if container is None or not (await call.engine.facts()).is_docker:
         return await _send(call, name, "connect", body)
     current = _current_copy(container, network)
-    if container["State"]["Running"]:
+    if container["State"] in {"running", "paused", "restarting"}:
         await _check_running(call, container, network, endpoint)
         response = await _send(call, name, "connect", body)
         if response.status != 200 and network.is_overlay:
-            await _wait_for_undo(call, body, network)
+            await _wait_for_undo(call, container["Id"], network)
         return response
     # If the container has this network already, the engine checks the settings but drops them.
     response = await _send(call, name, "connect", body)
@@ -71,21 +76,27 @@ async def disconnect(call: Call) -> Response:
     if network is None:
         return await call.ask_engine(body)
     name = network.engine_name()
-    if container := await _inspect(call, body):
+    if container := await _find(call, body):
         name = _current_copy(container, network) or name
     return await _send(call, name, "disconnect", body)
 
 
+def has_swarm_id(endpoint: object) -> bool:
+    """Return whether endpoint settings name a swarm network by its ID, as copied ones do."""
+    network_id = fields(endpoint).get("networkid") if isinstance(endpoint, dict) else ""
+    return bool(_SWARM_ID.fullmatch(str(network_id)))
+
+
 def drop_swarm_id(endpoint: object) -> None:
     """Clear a swarm network ID in endpoint settings, so that the engine uses the name instead."""
-    if isinstance(endpoint, dict) and _SWARM_ID.fullmatch(str(fields(endpoint).get("networkid"))):
+    if isinstance(endpoint, dict) and has_swarm_id(endpoint):
         set_key(endpoint, "NetworkID", "")
 
 
 async def _swarm_network(call: Call) -> ResolvedNetwork | None:
     """Return the network in a request's path, if it is one of the swarm's."""
     known = await known_networks(call, [call.name])
-    if call.engine.find() is None:
+    if await call.engine.is_absent():
         raise not_found("network", call.name)
     network = await resolve_network(call, call.name, known, for_container=True)
     return network if network is not None and network.is_of_swarm else None
@@ -93,7 +104,7 @@ async def _swarm_network(call: Call) -> ResolvedNetwork | None:
 
 async def _connect_to_other(call: Call, body: Json) -> Response:
     response = await call.ask_engine(body)
-    if response.status == 404 and await _inspect(call, body):
+    if response.status == 404 and await _find(call, body):
         # A worker knows a network that is not attachable only while it has tasks there.
         refusal = await find_refusal(call, call.name, seconds=NETWORK_SECONDS)
         if refusal is not None and refusal.code == 403:
@@ -102,14 +113,14 @@ async def _connect_to_other(call: Call, body: Json) -> Response:
 
 
 async def _check_running(
-    call: Call, container: Json, network: ResolvedNetwork, endpoint: object
+    call: Call, container: ListedContainer, network: ResolvedNetwork, endpoint: object
 ) -> None:
     """Refuse a connection before the engine, which would keep the network in the container."""
-    name = container["Name"].removeprefix("/")
-    if container["State"]["Restarting"]:
+    name = min(container["Names"], key=lambda name: name.count("/"))[1:]  # The others are links.
+    if container["State"] == "restarting":
         raise RefusedError(409, f"container {name} is restarting: wait until it runs, or stop it")
     current = _current_copy(container, network)
-    if current is not None and container["NetworkSettings"]["Networks"][current]["EndpointID"]:
+    if current is not None and endpoints_of(container)[current]["EndpointID"]:
         raise RefusedError(
             409,
             f"{name} is already attached to network {network.name}:"
@@ -132,27 +143,26 @@ def _refused(error: RefusedError, prefix: str = "") -> RefusedError:
     return RefusedError(500, f"{prefix}{error}", reason=error.reason)
 
 
-async def _wait_for_undo(call: Call, body: Json, network: ResolvedNetwork) -> None:
+async def _wait_for_undo(call: Call, container_id: str, network: ResolvedNetwork) -> None:
     """Wait until the agent has removed a refused network from the container."""
     for _ in range(round(UNDO_SECONDS / _PAUSE)):
-        container = await _inspect(call, body)
-        if container is None or _current_copy(container, network) is None:
+        # The list of containers omits a refused network.
+        status, _, data = await call.engine.forward("GET", f"/containers/{container_id}/json", None)
+        if status != 200 or _current_copy(json.loads(data), network) is None:
             return
         await asyncio.sleep(_PAUSE)
 
 
-def _current_copy(container: Json, network: ResolvedNetwork) -> str | None:
+def _current_copy(container: ContainerJson, network: ResolvedNetwork) -> str | None:
     """Return the name under which a container lists a network, if it does."""
-    for name in (container.get("NetworkSettings") or {}).get("Networks") or ():
+    for name in endpoints_of(container):
         if network.name in {name, original_name(name)}:
-            return str(name)
+            return name
     return None
 
 
-async def _inspect(call: Call, body: Json) -> Json | None:
-    path = f"/containers/{quote(str(fields(body).get('container')), safe='', errors='replace')}"
-    status, _, data = await call.engine.forward("GET", f"{path}/json", None, patient=True)
-    return json.loads(data) if status == 200 else None
+async def _find(call: Call, body: Json) -> ListedContainer | None:
+    return await find_container(call.engine, str(fields(body).get("container") or ""))
 
 
 async def _send(call: Call, network: str, action: str, body: Json) -> Response:

@@ -13,9 +13,14 @@ from typing import Final
 from urllib.parse import quote, urlencode
 
 from swarm.contract import KEPT_MAC_OPTION, TASK_LABEL
+from swarm.docker.containers import (
+    ContainerJson,
+    EndpointJson,
+    endpoints_of,
+)
 from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.handlers.connections import drop_swarm_id
+from swarmctl.engineapi.handlers.connections import drop_swarm_id, has_swarm_id
 from swarmctl.engineapi.handlers.networks import (
     shown_ids,
 )
@@ -24,6 +29,7 @@ from swarmctl.engineapi.networking.attachments import find_refusal, not_attachab
 from swarmctl.engineapi.networking.known_networks import known_networks
 from swarmctl.engineapi.networking.new_networks import NETWORK_SECONDS, wait_for_engine
 from swarmctl.engineapi.networking.references import engine_names, resolve_network
+from swarmctl.engineapi.parameters import set_key
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.specs.checks import second_writer_warnings
 from swarmctl.engineapi.transport.responses import Response
@@ -42,6 +48,8 @@ _LIMIT: Final = re.compile(r"[1-9][0-9]{0,18}")
 async def create(call: Call) -> Response:
     body = await call.body()
     warnings = translate_container(await call.gap(), body)
+    if call.version >= SEVERAL_NETWORKS:  # Earlier versions ignore the endpoint's address.
+        warnings += _replace_outdated_mac(body)
     for endpoint in _endpoints(body).values():
         drop_swarm_id(endpoint)
     names = {name for name in _networks(body) if name not in _MODES and ":" not in name}
@@ -76,6 +84,21 @@ async def create(call: Call) -> Response:
     return answer
 
 
+def _replace_outdated_mac(body: Json) -> list[str]:
+    """Replace a MAC address that contradicts the endpoint's in a copied description, and warn.
+
+    The agent has to inspect the containers that run on overlays, which can leave such an address
+    behind (see ``InspectedContainer``). The engine would refuse to create the container again.
+    """
+    endpoint = _endpoints(body).get(next(_networks(body)))
+    outdated = fields(body).get("macaddress")
+    current = fields(endpoint).get("macaddress") if has_swarm_id(endpoint) else None
+    if not outdated or not current or outdated == current:
+        return []
+    set_key(body, "MacAddress", current)
+    return [f"the MAC address {outdated} has no effect, because the endpoint has {current}"]
+
+
 async def build_query(call: Call, query: str) -> str:
     """Return the query of a build, with the engine's name for its containers' network."""
     text = call.query.get("networkmode", "")
@@ -94,13 +117,11 @@ async def describe(call: Call) -> Response:
     if answer.status != 200:
         return answer
     document = json.loads(answer.body)
-    containers = document if isinstance(document, list) else [document]
+    containers: list[ContainerJson] = document if isinstance(document, list) else [document]
     await hide_copies(call, containers)
-    endpoints: list[Json] = []
+    endpoints: list[EndpointJson] = []
     for container in containers:
-        # Podman may omit the settings, and Docker omits the IDs of unused networks.
-        settings = container.get("NetworkSettings") or {}
-        networks = settings.get("Networks") or {}
+        networks = endpoints_of(container)  # Docker omits the IDs of unused networks.
         endpoints += [endpoint for endpoint in networks.values() if endpoint["NetworkID"]]
     shown = await shown_ids(call, (endpoint["NetworkID"] for endpoint in endpoints))
     for endpoint in endpoints:
@@ -110,7 +131,7 @@ async def describe(call: Call) -> Response:
     return answer
 
 
-def _show_kept_mac(endpoint: Json) -> None:
+def _show_kept_mac(endpoint: EndpointJson) -> None:
     """Show the MAC address that our driver gives an endpoint, in place of the driver's option."""
     if mac := (endpoint.get("DriverOpts") or {}).pop(KEPT_MAC_OPTION, ""):
         endpoint["DriverOpts"] = endpoint["DriverOpts"] or None

@@ -16,7 +16,7 @@ _ACTIVE: Final = frozenset({"running", "paused", "restarting"})
 
 
 async def describe(call: Call) -> Response:
-    answered = await call.ask_engine(patient=True)
+    answered = await call.ask_engine()
     if answered.status != 200 or not (await call.gap()).engine_lacks(TOTALS):
         return answered
     lists = json.loads(answered.body)

@@ -8,18 +8,17 @@ import json
 import math
 import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
+from decimal import Decimal
 from typing import Final
 
+import structlog
+
 from swarm.api.overswarm.v1 import events_pb2
-from swarm.docker.network_copies import ENGINE_DRIVER, original_name
-from swarm.errors import SwarmError, UnavailableError
 from swarm.util.backoff import Backoff
 from swarm.util.durations import SECOND
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.handlers.networks import shown_ids
+from swarmctl.engineapi.handlers.engine_events import EngineEvents, needs_engine
 from swarmctl.engineapi.networking.network_filters import has_labels
-from swarmctl.engineapi.networking.references import engine_names
-from swarmctl.engineapi.parameters import format_filters
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.transport.responses import (
     JSON_SEQUENCE_TYPE,
@@ -32,13 +31,13 @@ from swarmctl.engineapi.transport.responses import (
 HISTORY_SECONDS: Final = 10.0
 """Timeout for fetching past events when the client's ``until`` time has already passed."""
 
-ENGINE_RETRY: Final = 1.0
-
 _RECORD_SEPARATOR: Final = b"\x1e"  # RFC 7464
 _OBJECT_FILTERS: Final = (
     "config", "container", "daemon", "image", "network",
     "node", "plugin", "secret", "service", "volume",
 )  # fmt: skip
+
+log = structlog.get_logger(component="engineapi")
 
 
 async def follow(call: Call) -> StreamResponse:
@@ -49,27 +48,16 @@ async def follow(call: Call) -> StreamResponse:
         raise RefusedError(400, "`since` time cannot be after `until` time")
     content_type = call.exchange.head.preferred_type(JSON_STREAM_TYPES) or JSON_TYPE
     prefix = _RECORD_SEPARATOR if content_type == JSON_SEQUENCE_TYPE else b""
+    follows = until is None or until > time.time_ns()
+    from_engine = EngineEvents(call, since, until)
+    has_engine_part = needs_engine(call, call.engine.monitor.facts)
+    if has_engine_part and not follows:
+        await call.engine.check()  # An error response says more than a broken stream.
 
     async def copy_from_engine(write: Write) -> None:
-        """Relay the engine's events, reconnecting if the engine restarts.
-
-        The client cannot detect the restart, because its own stream stays open.
-        """
-        query = await _engine_query(call, filters)
-        while True:
-            try:
-                lines = call.engine.lines(call.version, "/events", query)
-                async with contextlib.aclosing(lines):
-                    async for line in lines:
-                        await write(prefix + await _with_swarm_id(call, line))
-            except UnavailableError:
-                pass
-            except (RefusedError, SwarmError):
-                return  # keep streaming the swarm's events
-            if until is not None:
-                return
-            query["since"] = f"{time.time():.6f}"
-            await asyncio.sleep(ENGINE_RETRY)
+        async with contextlib.aclosing(from_engine.lines()) as lines:
+            async for line in lines:
+                await write(prefix + line)
 
     async def copy_from_swarm(write: Write) -> None:
         async with contextlib.aclosing(_swarm_events(call, since, until)) as events:
@@ -80,38 +68,16 @@ async def follow(call: Call) -> StreamResponse:
     async def produce(write: Write) -> None:
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(copy_from_engine(write))
+                if has_engine_part:
+                    group.create_task(copy_from_engine(write))
                 group.create_task(copy_from_swarm(write))
         except* ConnectionError:
             pass  # the client has disconnected
+        except* RefusedError as errors:
+            log.warning("events.ended", reason=str(errors.exceptions[0]))
+            raise errors.exceptions[0] from None
 
-    follows = until is None or until > time.time_ns()
     return StreamResponse(content_type=content_type, produce=produce, follows=follows)
-
-
-async def _engine_query(call: Call, filters: dict[str, list[str]]) -> dict[str, str]:
-    """Return the event query for the engine, adding names for any swarm network IDs in it."""
-    if texts := filters.get("network"):
-        with contextlib.suppress(RefusedError):  # the engine's events go on without the swarm
-            names = await engine_names(call, texts)
-            changed = {**filters, "network": [*texts, *names.values()]}
-            return {**call.query, "filters": format_filters(changed)}
-    return dict(call.query)
-
-
-async def _with_swarm_id(call: Call, line: bytes) -> bytes:
-    """Rewrite an engine event about an overlay network to show the swarm's ID and driver."""
-    if f'"type":"{ENGINE_DRIVER}"'.encode() not in line:
-        return line
-    event = json.loads(line)
-    if event.get("Type") != "network":
-        return line
-    actor = event["Actor"]
-    actor["ID"] = (await shown_ids(call, [actor["ID"]])).get(actor["ID"], actor["ID"])
-    actor["Attributes"]["type"] = "overlay"
-    if name := actor["Attributes"].get("name"):
-        actor["Attributes"]["name"] = original_name(name)
-    return json.dumps(event, separators=(",", ":")).encode() + b"\n"
 
 
 def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]]) -> bool:
@@ -181,6 +147,8 @@ def _time(call: Call, name: str) -> int | None:
     if not text:
         return None
     try:
-        return min(max(int(float(text) * 1e9), 0), (1 << 63) - 1)
-    except (ValueError, OverflowError) as error:
+        # A float would round the nanoseconds, with which a client resumes after its last event.
+        exact = Decimal(text) if math.isfinite(float(text)) else math.nan
+        return min(max(int(exact * SECOND), 0), (1 << 63) - 1)
+    except (ValueError, ArithmeticError) as error:
         raise RefusedError(400, f"invalid value for {name!r}: {text}") from error

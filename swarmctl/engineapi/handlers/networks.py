@@ -34,7 +34,12 @@ from swarmctl.engineapi.networking.new_networks import (
     wait_for_removal,
 )
 from swarmctl.engineapi.networking.plugin_networks import create_on_engine
-from swarmctl.engineapi.networking.references import ResolvedNetwork, resolve_network, swarm_id
+from swarmctl.engineapi.networking.references import (
+    ResolvedNetwork,
+    is_about_swarm,
+    resolve_network,
+    swarm_id,
+)
 from swarmctl.engineapi.request import Call, labels_of, warn_of_other_keys
 from swarmctl.engineapi.specs.objects import (
     is_node_local,
@@ -43,6 +48,9 @@ from swarmctl.engineapi.specs.objects import (
     services_json,
 )
 from swarmctl.engineapi.transport.responses import Response, answer
+from swarmctl.engineapi.upstream.engine_state import (
+    EngineDownError,
+)
 from swarmctl.engineapi.versions import translate_network
 from swarmctl.warnings.spec_warnings import network_warnings
 
@@ -73,9 +81,9 @@ async def list_(call: Call) -> Response:
     filters = call.filters(names)
     stack = labels_of(filters.get("label", ())).get(STACK_LABEL, "")
     is_required = filters.get("scope") == ["swarm"]
-    known, others = await asyncio.gather(
+    known, (others, outage) = await asyncio.gather(
         known_networks(call, stack=stack if stack.isascii() else "", is_required=is_required),
-        _engine_networks(call, filters),
+        _engine_part(call, filters),
     )
     ours = [network_json(network) for network in known.networks]
     if "dangling" in filters:
@@ -85,12 +93,32 @@ async def list_(call: Call) -> Response:
             network for network in ours if (network["Id"] in used or network["Ingress"]) != unused
         ]
     ours = await network_filters.select(ours, filters)
-    return answer([*ours, *_without_copies(others, known.networks)])
+    response = answer([*ours, *_without_copies(others, known.networks)])
+    if outage is not None:
+        log.warning("networks.list.only_swarm", reason=str(outage))
+        response.headers["Warning"] = '199 - "local networks are missing: the engine is down"'
+    return response
+
+
+async def _engine_part(
+    call: Call, filters: dict[str, list[str]]
+) -> tuple[list[Json], EngineDownError | None]:
+    """Return the engine's part of a list. Only a stack's list may instead have an outage.
+
+    ``docker stack`` must work while the engine is down, and its services use no local networks.
+    """
+    if filters.get("scope") == ["swarm"] or filters.get("driver") == ["overlay"]:
+        return [], None  # a standalone engine has no such networks
+    if STACK_LABEL not in labels_of(filters.get("label", ())):
+        return await _engine_networks(call, filters), None
+    try:
+        async with call.engine.optional():
+            return await _engine_networks(call, filters), None
+    except EngineDownError as error:
+        return [], error
 
 
 async def _engine_networks(call: Call, filters: dict[str, list[str]]) -> list[Json]:
-    if filters.get("scope") == ["swarm"]:  # a standalone engine has no such networks
-        return []
     return await call.engine.get("/networks", filters=json.dumps(filters)) or []
 
 
@@ -178,12 +206,18 @@ async def _status(call: Call, network_id: str) -> Json:
 
 async def _local_part(call: Call, network: objects_pb2.Network) -> Json:
     """Return the engine's details of a node-local network, if it exists on this host."""
-    details = await _engine_network(call, network.spec.annotations.name) or {}
+    try:
+        async with call.engine.optional():
+            details = await _engine_network(call, network.spec.annotations.name) or {}
+    except EngineDownError:
+        if not is_about_swarm(call):
+            raise
+        return {}
     return {key: details[key] for key in ("IPAM", "Containers", "Options") if key in details}
 
 
 async def _engine_network(call: Call, text: str) -> Json | None:
-    if call.engine.find() is None:
+    if await call.engine.is_absent():
         return None
     status, _, data = await call.engine.forward("GET", f"/networks/{quote(text, safe='')}", None)
     return json.loads(data) if status == 200 else None
@@ -214,18 +248,14 @@ async def create(call: Call) -> Response:
         raise RefusedError(403, MULTI_HOST_ON_WORKER)
     request = control_pb2.CreateNetworkRequest(spec=network_spec(values))
     name = request.spec.annotations.name
-    taken = await call.daemon.networks.list(names=[name])
-    # The engine could not attach containers to a second network with the name of one of its own.
-    other = await _engine_network(call, name) if name else None
-    if taken or (other and other["Name"] == name and other["Driver"] != ENGINE_DRIVER):
-        raise _name_is_taken(name)
+    warnings = await _check_swarm_name(call, name)
     try:
         created = await call.daemon.control.CreateNetwork(request)
     except RefusedError as error:
         if error.code == 403:  # dockerd makes these checks before it calls the manager
             raise RefusedError(403, error.detail) from error
         raise
-    warnings = warn_of_other_keys("NetworkCreate", body, _CREATE_KEYS)
+    warnings += warn_of_other_keys("NetworkCreate", body, _CREATE_KEYS)
     warnings += network_warnings(request.spec)
     warnings += await overlap_warnings(call, created.network)
     warnings += await encryption_warnings(call, created.network)
@@ -234,6 +264,21 @@ async def create(call: Call) -> Response:
     if request.spec.attachable:
         warnings += await wait_for_nodes(call, created.network.id)
     return answer({"Id": created.network.id, "Warning": "; ".join(warnings)}, status=201)
+
+
+async def _check_swarm_name(call: Call, name: str) -> list[str]:
+    """Refuse a name that is taken, and return a warning if the engine's names are unknown."""
+    if await call.daemon.networks.list(names=[name]):
+        raise _name_is_taken(name)
+    try:
+        async with call.engine.optional():
+            other = await _engine_network(call, name) if name else None
+    except EngineDownError as error:
+        return [f"a local network may have the same name, but {error}"]
+    # The engine could not attach containers to a second network with the name of one of its own.
+    if other and other["Name"] == name and other["Driver"] != ENGINE_DRIVER:
+        raise _name_is_taken(name)
+    return []
 
 
 async def _check_local_name(call: Call, name: str) -> None:
@@ -266,6 +311,7 @@ async def prune(call: Call) -> Response:
         is_old = network_filters.created(network) <= until
         return is_old and network_filters.matches(network, filters)
 
+    unused = await _engine_networks(call, {"dangling": ["true"]})  # may fail, so it comes first
     known = await known_networks(call)
     if known.outage is not None:  # the response has no field for a warning
         log.warning("networks.prune.only_local", reason=str(known.outage))
@@ -282,7 +328,6 @@ async def prune(call: Call) -> Response:
                 raise
         else:
             deleted.append(network.spec.annotations.name)
-    unused = await _engine_networks(call, {"dangling": ["true"]})
     if known.outage is not None or (await call.daemon.info()).node_id:
         # On Docker, the ingress network keeps this one in use.
         unused = [network for network in unused if network["Name"] != GATEWAY_BRIDGE]
@@ -371,7 +416,7 @@ async def shown_ids(call: Call, ids: Iterable[str]) -> Mapping[str, str]:
 
 async def _ask_engine(call: Call, body: Json | None = None) -> Response:
     """Forward a request about a local network to the host's engine."""
-    if call.name and (call.engine.find() is None or call.query.get("scope") == "swarm"):
+    if call.name and (await call.engine.is_absent() or call.query.get("scope") == "swarm"):
         raise not_found("network", call.name)
     return await call.ask_engine(body)
 

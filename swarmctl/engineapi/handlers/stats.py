@@ -15,12 +15,21 @@ from typing import Final
 from urllib.parse import quote
 
 from swarm.docker.client import EngineError
+from swarm.docker.containers import (
+    InspectedContainer,
+    ListedContainer,
+    endpoints_of,
+)
 from swarm.docker.convert import Json
 from swarm.docker.interface_names import NAME_OPTION, temporary_prefix
 from swarm.docker.process import answering_process
 from swarm.errors import HostError
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.transport.responses import JSON_TYPE, Response, StreamResponse, Write
+from swarmctl.engineapi.upstream.containers import find_container
+from swarmctl.engineapi.upstream.engine_state import (
+    EngineDownError,
+)
 
 PING_SECONDS: Final = 10.0
 """Timeout for finding the engine's process. Without it, samples are passed on unchanged."""
@@ -49,13 +58,14 @@ async def stats(call: Call) -> Response | StreamResponse:
     is_stream = "stream" not in call.query or call.flag("stream")
     container = _Container(call)
     if not is_stream:
-        response = await call.ask_engine(patient=True)
+        response = await call.ask_engine()
         if response.status == 200:
             response.body = await container.complete(response.body)
         return response
-    response = await container.inspect()
-    if response.status != 200:
-        return response
+    if await container.find() is None:
+        response = await container.inspect()  # for the engine's own error response
+        if response.status != 200:
+            return response
     open_stream = partial(call.engine.lines, call.version, f"{container.path}/stats", call.query)
     if call.flag("one-shot"):  # Docker 28 refuses this for a stream, and Docker 29 ignores it.
         try:
@@ -77,20 +87,31 @@ class _Container:
     """Reads the counters of a container's interfaces, also after the container has restarted."""
 
     def __init__(self, call: Call) -> None:
-        self.path = f"/containers/{quote(call.name, safe='')}"
+        self._reference = call.name
         self._engine = call.engine
         self._pid = self._engine_pid = 0
         self._chosen_names: dict[str, str] = {}  # by the prefix of the name that the engine knows
+
+    @property
+    def path(self) -> str:
+        return f"/containers/{quote(self._reference, safe='')}"
+
+    async def find(self) -> ListedContainer | None:
+        """Look up the container without changing it, and refer to it by its ID from now on."""
+        listed = await find_container(self._engine, self._reference)
+        if listed is not None:
+            self._reference = listed["Id"]
+        return listed
 
     async def inspect(self) -> Response:
         """Look up the container's process, and return the engine's response."""
         status, kind, body = await self._engine.forward("GET", f"{self.path}/json", None)
         if status == 200:
-            container = json.loads(body)
-            self.path = f"/containers/{container['Id']}"
+            container: InspectedContainer = json.loads(body)
+            self._reference = container["Id"]
             self._pid = container["State"]["Pid"]
             self._chosen_names = _chosen_names(container)
-            if socket := self._engine.find():
+            if socket := self._engine.monitor.find():
                 with contextlib.suppress(OSError, HostError):
                     self._engine_pid = await asyncio.to_thread(
                         answering_process, socket, PING_SECONDS
@@ -104,9 +125,10 @@ class _Container:
             return line
         counters = _read_counters(self._engine_pid, self._pid)
         if counters is None:
-            await self.inspect()
+            with contextlib.suppress(EngineDownError):  # A stopping engine still sends samples.
+                await self.inspect()
             counters = _read_counters(self._engine_pid, self._pid) or {}
-        ours = _ADDED_OR_ATTACHED if (await self._engine.facts()).is_docker else _ADDED
+        ours = _ADDED_OR_ATTACHED if self._engine.monitor.facts.is_docker else _ADDED
         listed = sample.get("networks") or {}
         missing = [name for name in counters if ours.fullmatch(name) and name not in listed]
         shown = {}
@@ -119,9 +141,9 @@ class _Container:
         return json.dumps(sample, separators=(",", ":")).encode() + b"\n"
 
 
-def _chosen_names(container: Json) -> dict[str, str]:
+def _chosen_names(container: InspectedContainer) -> dict[str, str]:
     names = {}
-    for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
+    for endpoint in endpoints_of(container).values():
         if name := (endpoint.get("DriverOpts") or {}).get(NAME_OPTION):
             names[temporary_prefix(endpoint["EndpointID"])] = name
     return names

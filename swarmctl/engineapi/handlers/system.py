@@ -15,8 +15,11 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.specs.objects import cluster_json
 from swarmctl.engineapi.transport.responses import Response, answer
-from swarmctl.engineapi.upstream.host import MIN_VERSION
-from swarmctl.engineapi.versions import text
+from swarmctl.engineapi.upstream.engine_state import (
+    EngineDownError,
+    EngineState,
+)
+from swarmctl.engineapi.versions import MIN_VERSION, text
 from swarmctl.warnings.raft_settings import ineffective_settings
 
 PING_TIMEOUT: Final = 3.0
@@ -26,6 +29,7 @@ _PAGE: Final = "SC_PAGE_SIZE"
 
 
 async def ping(call: Call) -> Response:
+    engine_state = await call.engine.monitor.settled_state()
     try:
         info = await call.daemon.info(limit=PING_TIMEOUT)
     except RefusedError:
@@ -34,32 +38,36 @@ async def ping(call: Call) -> Response:
         state = _state(info)
         if state == "active":
             state += "/manager" if info.manager else "/worker"
-    facts = await call.engine.facts()
+    facts = call.engine.monitor.facts
     headers = {"Docker-Experimental": "false", "Swarm": state, "Cache-Control": "no-cache"}
     headers["Api-Version"] = text(facts.offered)
-    if facts.builder:
-        headers["Builder-Version"] = facts.builder
+    headers["Overswarm-Engine"] = engine_state
+    for name in ("Builder-Version", "Docker-Experimental"):
+        if value := facts.headers.get(name):
+            headers[name] = value
     headers["Content-Type"] = "text/plain; charset=utf-8"
     return Response(body=b"OK", headers=headers)
 
 
 async def version(call: Call) -> Response:
+    engine_state = await call.engine.monitor.settled_state()
+    facts = call.engine.monitor.facts
     info = await _node(call)
-    from_engine = await call.engine.get("/version")
-    about = from_engine or {
+    about = facts.about or {
         "Platform": {"Name": "Overswarm"},
         "Components": [],
-        "Version": info.version,
+        "Version": info.version if engine_state is EngineState.ABSENT else "",
         "Os": "linux",
         "Arch": _ARCHITECTURES.get(platform.machine(), platform.machine()),
         "KernelVersion": platform.release(),
     }
-    component = {"Name": "Overswarm", "Version": info.version, "Details": {}}
+    details = {"Engine": engine_state} if engine_state is EngineState.DOWN else {}
+    component = {"Name": "Overswarm", "Version": info.version, "Details": details}
     return answer(
         {
             **about,
             "Components": [*about.get("Components", ()), component],
-            "ApiVersion": text((await call.engine.facts(from_engine)).offered),
+            "ApiVersion": text(facts.offered),
             "MinAPIVersion": text(MIN_VERSION),
         }
     )
@@ -69,11 +77,10 @@ async def info(call: Call) -> Response:
     node = await _node(call, await_start=not call.flag("swarm"))
     if call.flag("swarm"):  # our extension, for 'swarm node ls'
         return answer({"Swarm": await _swarm(call, node, local=call.flag("local"))})
-    path = f"/v{text((await call.gap()).engine)}/info"  # newer versions lack some fields
-    about = asyncio.create_task(call.engine.get(path))  # slow, so run it concurrently
+    about = asyncio.create_task(_engine_info(call, node))  # slow, so run it concurrently
     try:
         swarm = await _swarm(call, node)
-        result = {**(await about or _host(node)), "Swarm": swarm}
+        result = {**await about, "Swarm": swarm}
         raft = swarm.get("Cluster", {}).get("Spec", {}).get("Raft", {})
         texts = (*ineffective_settings(raft), *swarm.get("Warnings", ()))
         if warnings := [f"WARNING: {text}" for text in texts]:
@@ -98,7 +105,7 @@ async def _node(call: Call, *, await_start: bool = False) -> local_pb2.InfoRespo
         if await_start and node.local_node_state == local_pb2.NODE_LIFECYCLE_PENDING:
             node = await call.daemon.local.Info(local_pb2.InfoRequest(await_start=True))
     except RefusedError as error:
-        if call.needs_daemon:
+        if await call.needs_daemon():
             raise
         return local_pb2.InfoResponse(
             lifecycle=local_pb2.NODE_LIFECYCLE_ERROR, error=str(error), version=release.version()
@@ -109,11 +116,41 @@ async def _node(call: Call, *, await_start: bool = False) -> local_pb2.InfoRespo
 _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
+async def _engine_info(call: Call, node: local_pb2.InfoResponse) -> Json:
+    """Return the engine's part of ``/info``. If it is down, that is its last answer."""
+    engine = call.engine
+    try:
+        async with engine.optional():
+            # Newer versions lack some fields.
+            about = await engine.get(f"/v{text((await call.gap()).engine)}/info")
+    except EngineDownError as error:
+        known = {**_host(node), **engine.last_info, "EngineState": EngineState.DOWN}
+        known["ServerVersion"] = engine.monitor.facts.about.get("Version", "")
+        age = f"from {known['SystemTime']}" if "SystemTime" in known else "unknown"
+        return {**known, "Warnings": [f"WARNING: {error}. Its counts and settings are {age}"]}
+    if about is None:
+        return {**_host(node), **_without_engine(node)}
+    engine.last_info = about
+    return engine.last_info
+
+
 def _host(node: local_pb2.InfoResponse) -> Json:
-    """Return a minimal ``/info`` response for a host without a container engine."""
+    """Return the fields of ``/info`` that are known without an engine."""
+    return {
+        "Name": node.hostname,
+        "NCPU": os.cpu_count(),
+        "MemTotal": os.sysconf(_PAGE) * os.sysconf("SC_PHYS_PAGES"),
+        "KernelVersion": platform.release(),
+        "OperatingSystem": "Linux",
+        "OSType": "linux",
+        "Architecture": platform.machine(),
+    }
+
+
+def _without_engine(node: local_pb2.InfoResponse) -> Json:
+    """Return the other fields of ``/info`` for a host without a container engine."""
     return {
         "ID": node.node_id,
-        "Name": node.hostname,
         "ServerVersion": node.version,
         "Containers": node.containers_total,
         "ContainersRunning": node.containers_running,
@@ -121,12 +158,6 @@ def _host(node: local_pb2.InfoResponse) -> Json:
         "ContainersStopped": node.containers_total - node.containers_running,
         "Images": 0,
         "Driver": "none",
-        "NCPU": os.cpu_count(),
-        "MemTotal": os.sysconf(_PAGE) * os.sysconf("SC_PHYS_PAGES"),
-        "KernelVersion": platform.release(),
-        "OperatingSystem": "Linux",
-        "OSType": "linux",
-        "Architecture": platform.machine(),
         "Plugins": {"Network": ["overlay"], "Volume": [], "Authorization": None, "Log": []},
         "Warnings": ["WARNING: this host has no container engine, only 'swarm process run'"],
     }

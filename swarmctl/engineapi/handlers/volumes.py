@@ -75,7 +75,7 @@ async def _prune_anonymous(call: Call, filters: dict[str, list[str]]) -> Json:
     sizes = {volume["Name"]: (volume.get("UsageData") or {}).get("Size", 0) for volume in usage}
     deleted = []
     for name in names:
-        status, _, _ = await call.engine.forward("DELETE", f"/volumes/{name}", None, patient=True)
+        status, _, _ = await call.engine.forward("DELETE", f"/volumes/{name}", None)
         if status < 300:  # fails if a container has started using the volume
             deleted.append(name)
     reclaimed = sum(max(sizes.get(name, 0), 0) for name in deleted)
@@ -95,7 +95,7 @@ def _is_selected(volume: Json, filters: dict[str, list[str]]) -> bool:
 
 
 async def _volumes(call: Call, path: str) -> list[Any]:
-    status, _, data = await call.engine.forward("GET", path, None, patient=True)
+    status, _, data = await call.engine.forward("GET", path, None)
     if status != 200:
         reason = data.decode(errors="replace").strip()
         raise RefusedError(status, f"the engine cannot list its volumes: {reason}")

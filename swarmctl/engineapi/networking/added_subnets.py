@@ -12,6 +12,10 @@ from collections.abc import Iterable, Sequence
 from ipaddress import ip_address, ip_network
 from typing import Final
 
+from swarm.docker.containers import (
+    ContainerJson,
+    endpoints_of,
+)
 from swarm.docker.convert import Json, fields
 from swarm.docker.network_copies import ENGINE_DRIVER, original_name
 from swarm.util.ip import IPAddress
@@ -46,18 +50,18 @@ async def additional_copies(call: Call, names: Sequence[str]) -> list[str]:
     return [copy for copy in copies if copy not in names and original_name(copy) in names]
 
 
-async def hide_copies(call: Call, containers: Sequence[Json]) -> None:
+async def hide_copies(call: Call, containers: Sequence[ContainerJson]) -> None:
     """Replace the names of additional copies in the engine's descriptions of containers."""
     names: set[str] = set()
     for container in containers:
-        names.update((container.get("NetworkSettings") or {}).get("Networks") or ())
+        names.update(endpoints_of(container))
     if all(original_name(name) == name for name in names):
         return
     shown = {network["Name"]: original_name(network["Name"]) for network in await _copies(call)}
     for container in containers:
-        settings = container["NetworkSettings"]
-        endpoints = settings["Networks"].items()
-        settings["Networks"] = {shown.get(name, name): value for name, value in endpoints}
+        endpoints = endpoints_of(container)
+        for name in list(endpoints):
+            endpoints[shown.get(name, name)] = endpoints.pop(name)
         host = container["HostConfig"]
         host["NetworkMode"] = shown.get(host["NetworkMode"], host["NetworkMode"])
 

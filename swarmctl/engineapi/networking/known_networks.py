@@ -46,11 +46,17 @@ async def known_networks(
         RefusedError: the managers do not answer, and ``is_required`` is set.
     """
     try:
-        node = await call.daemon.info()
+        return await _ask_daemon(call, texts, stack, is_required=is_required)
     except RefusedError as error:
-        if is_required or call.needs_daemon:
+        if is_required or error.code < 500 or await call.needs_daemon():
             raise
         return KnownNetworks(networks=[], outage=error)
+
+
+async def _ask_daemon(
+    call: Call, texts: Collection[str], stack: str, *, is_required: bool
+) -> KnownNetworks:
+    node = await call.daemon.info()
     outage = None
     if node.manager:
         daemon = call.daemon if is_required else call.daemon.optional

@@ -47,7 +47,7 @@ def has_automatic_ipv6(body: Json) -> bool:
 async def choose_ipv6_subnet(call: Call, body: Json) -> None:
     """Add a free IPv6 subnet to the request, if Docker would choose one of an overlay network."""
     info = await call.engine.get("/info")
-    path = call.engine.find()
+    path = call.engine.monitor.find()
     if info is None or path is None:
         return  # the request itself reports that
     try:

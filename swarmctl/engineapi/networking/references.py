@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from swarm.api.docker.swarmkit import objects_pb2
+from swarm.contract import SHORT_ID
 from swarm.docker.convert import Json
 from swarm.docker.network_copies import ENGINE_DRIVER, original_name
 from swarm.errors import InvalidArgumentError
@@ -17,6 +18,9 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.networking.known_networks import KnownNetworks, known_networks
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.specs.objects import is_node_local
+from swarmctl.engineapi.upstream.engine_state import (
+    EngineDownError,
+)
 
 _FULL_ID: Final = re.compile(r"[0-9a-z]{25}|[0-9a-f]{64}")
 
@@ -86,7 +90,7 @@ async def resolve_network(
         for network in known.networks:
             if network.id == text or network.spec.annotations.name == name:
                 return _of_swarm(network, ())
-    engine = await call.engine.get("/networks") or []
+    engine = await _engine_networks(call, text, None if for_container else known)
     if known is None:
         for local in engine:
             if for_container and (local["Id"] == text or local["Name"] == name):
@@ -107,6 +111,23 @@ async def resolve_network(
     known = await known_networks(call, [found.id])
     matching = (each for each in (*known.networks, *known.attachable) if each.id == found.id)
     return replace(found, stored=next(matching, None))
+
+
+def is_about_swarm(call: Call) -> bool:
+    """Return whether a request can only mean the swarm's networks."""
+    return call.query.get("scope") == "swarm" or call.path.startswith("/services")
+
+
+async def _engine_networks(call: Call, text: str, known: KnownNetworks | None) -> list[Json]:
+    """List the engine's networks. If it is down, fail unless the reference is to the swarm's."""
+    ids = [network.id for network in known.networks] if known else []
+    is_short_id = len(text) >= SHORT_ID and any(full.startswith(text) for full in ids)
+    if not is_short_id and not is_about_swarm(call):
+        return await call.engine.get("/networks") or []
+    with contextlib.suppress(EngineDownError):
+        async with call.engine.optional():
+            return await call.engine.get("/networks") or []
+    return []
 
 
 def _candidates(

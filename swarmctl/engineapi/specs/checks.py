@@ -13,6 +13,7 @@ from swarm.settings.policy import ALLOW, STACK_LABEL
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.upstream.catalog import in_batches
+from swarmctl.engineapi.upstream.containers import find_container
 from swarmctl.warnings import compose, traefik
 from swarmctl.warnings.policy import Fault, Specs, selected_by
 from swarmctl.warnings.spec_warnings import MAX_WARNINGS
@@ -45,7 +46,7 @@ async def second_writer_warnings(call: Call, body: Json, container_id: str) -> l
     tasks = await call.engine.get("/containers/json", filters=filters)
     if not tasks:
         return []
-    container = await call.engine.get(f"/containers/{container_id}/json") or {}
+    container = dict(await find_container(call.engine, container_id) or {})
     return compose.shared_data_warnings(container, tasks, advice)
 
 

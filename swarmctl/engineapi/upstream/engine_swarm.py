@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import time
 from typing import Final
 
 from swarm.contract import USER_AGENT
-from swarm.docker.client import EngineError
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.transport.head import Head
 from swarmctl.engineapi.upstream.daemon import Daemon
@@ -19,9 +16,6 @@ MEMBER_SECONDS: Final = 1.0
 
 DAEMON_TIMEOUT: Final = 1.0
 """Seconds after which the engine alone decides, because the daemon does not respond."""
-
-ENGINE_TIMEOUT: Final = 10.0
-"""Seconds after which an engine that does not respond is taken to be outside swarm mode."""
 
 
 class EngineSwarm:
@@ -39,10 +33,7 @@ class EngineSwarm:
         """
         if head.header("User-Agent") == USER_AGENT or await self._is_member():
             return False
-        with contextlib.suppress(TimeoutError, EngineError):
-            async with asyncio.timeout(ENGINE_TIMEOUT):
-                return await self._engine.is_in_swarm_mode()
-        return False
+        return await self._engine.is_in_swarm_mode()
 
     async def _is_member(self) -> bool:
         if time.monotonic() < self._member_until:

@@ -2,30 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import re
 import socket
-import time
-from collections.abc import AsyncGenerator, Collection, Mapping
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from swarm.docker import sockets
 from swarm.docker.client import Engine, EngineError
+from swarm.docker.convert import Json
 from swarm.errors import UnavailableError
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.versions import VERSION, Version, VersionGap, text
-
-MAX_VERSION: Final[Version] = (1, 55)
-"""Newest API version that is offered, provided that the engine supports it.
-
-Later versions might change the routes that we handle.
-"""
-
-MIN_VERSION: Final[Version] = (1, 24)
-FACTS_SECONDS: Final = 10.0
-"""How long to cache the engine's version information. The engine may be upgraded at any time."""
-HANG_SECONDS: Final = 1.0
+from swarmctl.engineapi.upstream.daemon import Daemon
+from swarmctl.engineapi.upstream.engine_state import (
+    ANSWER_SECONDS,
+    EngineDownError,
+    EngineFacts,
+    EngineMonitor,
+    EngineState,
+)
+from swarmctl.engineapi.versions import MAX_VERSION, MIN_VERSION, VERSION, Version, VersionGap, text
 
 NO_ENGINE: Final = (
     "this host has no container engine: install Docker or Podman, or use 'swarm process run' for"
@@ -34,22 +32,6 @@ NO_ENGINE: Final = (
 )
 
 _PREFIX: Final = re.compile(r"/v(?:(\d{1,3})\.(\d{1,3})(\.[\d.]*)?|[\d.]+)(?=/)", re.ASCII)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EngineFacts:
-    """The versions that the host's engine accepts, and the version of its image builder."""
-
-    oldest: Version = MIN_VERSION
-    newest: Version = VERSION
-    builder: str = ""
-    is_docker: bool = False
-    """Whether the engine is Docker. False for Podman and for an unreachable engine."""
-
-    @property
-    def offered(self) -> Version:
-        """The newest API version that clients can use."""
-        return min(max(VERSION, self.newest), MAX_VERSION)
 
 
 def split(path: str) -> tuple[Version, str]:
@@ -76,100 +58,107 @@ def split(path: str) -> tuple[Version, str]:
 class HostEngine:
     """A client for this host's container engine, which may start or stop at any time.
 
-    Args:
-        candidates: its possible sockets, the preferred one first.
+    Calls have no time limit, as on the engine's own socket, and raise EngineDownError if it is
+    down. A request that can do without the engine makes them within :meth:`optional`. For the
+    arguments, see :class:`EngineMonitor`.
+
+    Attributes:
+        network_ids: a cache that maps the engine's network IDs to the IDs shown to clients.
+        last_info: the engine's last response to ``/info``.
     """
 
-    def __init__(self, candidates: Collection[Path]) -> None:
-        self._candidates = candidates
-        self._client: Engine | None = None
-        self._facts = EngineFacts()
-        self._known_until = 0.0
+    def __init__(self, candidates: Collection[Path], daemon: Daemon | None = None) -> None:
+        self.monitor = EngineMonitor(candidates, daemon)
         self.network_ids: Mapping[str, str] = {}
-        """Cache that maps the engine's network IDs to the IDs shown to clients."""
+        self.last_info: Json = {}
 
-    def find(self) -> Path | None:
-        """Return the path of the engine's socket, or None if there is none."""
-        return next((path for path in self._candidates if path.is_socket()), None)
+    async def close(self) -> None:
+        await self.monitor.close()
+
+    async def is_absent(self) -> bool:
+        """Return whether the host has no engine, without contacting it."""
+        try:
+            return await self.monitor.client() is None
+        except EngineDownError:
+            return False
+
+    async def check(self) -> None:
+        """Wait for an engine that is starting. Raise EngineDownError if it is down or hangs."""
+        if await self.monitor.settled_state() is EngineState.DOWN:
+            raise EngineDownError(self.monitor.reason)
+
+    @contextlib.asynccontextmanager
+    async def optional(self) -> AsyncIterator[None]:
+        """Make the enclosed calls raise EngineDownError, rather than wait, if the engine hangs."""
+        await self.check()
+        try:
+            async with asyncio.timeout(ANSWER_SECONDS):
+                yield
+        except TimeoutError:
+            raise EngineDownError(f"{self.monitor.find()} is not responding") from None
 
     async def open_socket(self) -> socket.socket:
         """Open a new connection to the engine. Raise RefusedError if it is not running."""
-        path = self.find()
-        if path is None:
-            raise RefusedError(503, NO_ENGINE)
+        path = (await self._require_client()).path
         try:
             return await sockets.connect(path)
         except OSError as error:
-            raise RefusedError(503, f"cannot connect to {path}: {error.strerror}") from error
+            raise EngineDownError(f"cannot connect to {path}: {error.strerror}") from error
 
     async def get(self, path: str, **query: str) -> Any:
-        """Send a GET request and return the JSON response, or None if the engine is down."""
-        client = await self._connect()
+        """Send a GET request and return the JSON response, or None if the host has no engine."""
+        client = await self.monitor.client()
         if client is None:
             return None
-        try:
+        with _reporting_outage():
             return await client.call("GET", path, query=query)
-        except UnavailableError:
-            return None
 
-    async def forward(
-        self, method: str, path: str, body: object, *, patient: bool = False
-    ) -> tuple[int, str, bytes]:
-        """Send a request to the engine and return the status, content type and body.
-
-        A ``patient`` call has no time limit.
-
-        Raises:
-            RefusedError: there is no engine.
-        """
-        client = await self._connect()
-        if client is None:
-            raise RefusedError(503, NO_ENGINE)
-        try:
-            return await client.forward(method, path, body, patient=patient)
-        except UnavailableError as error:
-            raise RefusedError(503, str(error)) from error
+    async def forward(self, method: str, path: str, body: object) -> tuple[int, str, bytes]:
+        """Send a request to the engine and return the status, content type and body."""
+        client = await self._require_client()
+        with _reporting_outage():
+            return await client.forward(method, path, body)
 
     async def lines(
         self, version: Version, path: str, query: Mapping[str, str]
     ) -> AsyncGenerator[bytes]:
-        """Yield the JSON lines of a stream, such as the events, or nothing without an engine."""
-        client = await self._connect()
-        if client is not None:
-            path = f"/v{text((await self.gap(version)).engine)}{path}"
+        """Yield the JSON lines of a stream, such as the events."""
+        client = await self._require_client()
+        path = f"/v{text((await self.gap(version)).engine)}{path}"
+        with _reporting_outage():
             async with client.stream("GET", path, query=query) as content:
                 async for line in content:
                     yield line
 
     async def is_in_swarm_mode(self) -> bool:
         """Return whether the engine is running, and is itself a member of a swarm."""
-        client = await self._connect()
-        if client is None:
-            return False
         try:
-            state = (await client.ping()).get("Swarm")
-            if state is None:  # Podman, and Docker before 23
-                info = await client.call("GET", "/info") or {}
-                state = (info.get("Swarm") or {}).get("LocalNodeState")
-        except UnavailableError:
+            async with self.optional():
+                state = self.monitor.facts.headers.get("Swarm")
+                if state is None:  # Podman, and Docker before 23
+                    info = await self.get("/info") or {}
+                    state = (info.get("Swarm") or {}).get("LocalNodeState")
+        except (EngineDownError, EngineError):
             return False
         return state not in {None, "", "inactive"}
 
-    async def facts(self, about: Any = None) -> EngineFacts:
-        """Return the engine's cached version information, or defaults if it is unavailable.
+    async def facts(self) -> EngineFacts:
+        """Return the engine's current version information."""
+        return await self.monitor.current_facts()
 
-        ``about`` is the engine's response to ``/version``, if the caller has just asked for it.
-        """
-        began = time.monotonic()
-        if began > self._known_until:
-            facts = await self._fetch_facts(about)
-            self._facts = facts or EngineFacts()
-            now = time.monotonic()
-            # Do not cache a quick failure, since the engine may be back for the next request. Cache
-            # a slow one, so that a hung engine does not delay every request.
-            if facts is not None or now - began > HANG_SECONDS:
-                self._known_until = now + FACTS_SECONDS
-        return self._facts
+    async def check_version(self, version: Version) -> None:
+        """Refuse an API version that is too new, without depending on the engine's being up."""
+        if version <= self.monitor.facts.offered:
+            return
+        is_down = await self.monitor.settled_state() is EngineState.DOWN
+        facts = self.monitor.facts
+        newest = MAX_VERSION if is_down and not facts.about else facts.offered
+        if version > newest:
+            raise RefusedError(
+                400,
+                f"client version {text(version)} is too new. Maximum supported API version is"
+                f" {text(newest)}",
+            )
 
     async def gap(self, version: Version) -> VersionGap:
         """Pair the client's API version with the closest version that the engine supports.
@@ -177,47 +166,20 @@ class HostEngine:
         Raises:
             RefusedError: the version is too new.
         """
+        await self.check_version(version)
         facts = await self.facts()
-        if version > facts.offered:
-            raise RefusedError(
-                400,
-                f"client version {text(version)} is too new. Maximum supported API version is"
-                f" {text(facts.offered)}",
-            )
         return VersionGap(version, min(max(version, facts.oldest), facts.newest))
 
-    async def close(self) -> None:
-        if self._client is not None:
-            await self._client.close()
-
-    async def _connect(self) -> Engine | None:
-        path = self.find()
-        if self._client is not None and self._client.path != path:
-            await self._client.close()
-            self._client = None
-        if self._client is None and path is not None:
-            self._client = Engine(path)
-        return self._client
-
-    async def _fetch_facts(self, about: Any) -> EngineFacts | None:
-        client = await self._connect()
+    async def _require_client(self) -> Engine:
+        client = await self.monitor.client()
         if client is None:
-            return None
-        try:
-            headers = await client.ping()
-            about = about or await client.call("GET", "/version")
-        except (UnavailableError, EngineError):
-            return None
-        return EngineFacts(
-            oldest=_parse(about.get("MinAPIVersion", "")) or MIN_VERSION,
-            newest=_parse(about.get("ApiVersion", "")) or VERSION,
-            builder=headers.get("Builder-Version", ""),
-            is_docker=not any(
-                "Podman" in component["Name"] for component in about.get("Components") or ()
-            ),
-        )
+            raise RefusedError(503, NO_ENGINE)
+        return client
 
 
-def _parse(version: str) -> Version | None:
-    major, _, minor = version.partition(".")
-    return (int(major), int(minor)) if major.isdecimal() and minor.isdecimal() else None
+@contextlib.contextmanager
+def _reporting_outage() -> Iterator[None]:
+    try:
+        yield
+    except UnavailableError as error:
+        raise EngineDownError(error) from error

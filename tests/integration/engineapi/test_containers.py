@@ -334,7 +334,7 @@ async def test_events_are_in_the_clients_version_and_have_the_ids_of_the_swarm(
     async with client.get("/v1.45/events?since=1&until=2") as answer:
         actor = json.loads(await answer.content.readline())["Actor"]
     assert actor == {"ID": OURS, "Attributes": {"name": "blue", "type": "overlay"}}
-    assert "/v1.45/events?since=1&until=2" in engine.targets
+    assert "/v1.45/events?since=1.000000000&until=2&filters=%7B%7D" in engine.targets
 
 
 @pytest.mark.parametrize(
@@ -352,12 +352,3 @@ async def test_events_have_the_format_that_the_client_accepts(client, accept, ch
     async with client.get("/events?since=1&until=2", headers={"Accept": accept}) as answer:
         assert answer.content_type == f"application/{chosen}"
         assert (await answer.content.readline()).startswith(start)
-
-
-async def test_events_continue_after_a_restart_of_the_engine(engine, client, monkeypatch) -> None:
-    monkeypatch.setattr("swarmctl.engineapi.handlers.events.ENGINE_RETRY", 0.01)
-    async with client.get("/v1.41/events") as answer:
-        for _ in range(2):  # this engine ends its stream after each event
-            assert json.loads(await answer.content.readline())["Action"] == "connect"
-    first, second, *_ = (each for each in engine.targets if "/events" in each)
-    assert ("since=" in first, "since=" in second) == (False, True)

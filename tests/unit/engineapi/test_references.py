@@ -1,5 +1,6 @@
 """Which network a reference means."""
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -31,7 +32,7 @@ async def resolve(text, node, bridge_name, *, for_container):
         bridge = {"Id": BRIDGE, "Name": bridge_name, "Driver": "bridge"}
         return [bridge] if bridge_name == "shared" else [COPY, bridge]
 
-    call = SimpleNamespace(engine=SimpleNamespace(get=get))
+    call = SimpleNamespace(engine=SimpleNamespace(get=get, optional=nullcontext), query={}, path="")
     return await resolve_network(call, text, NODES[node], for_container=for_container)
 
 
