@@ -38,7 +38,7 @@ from swarmctl.engineapi.transport.responses import Response, StreamResponse, ans
 from swarmctl.engineapi.upstream.daemon import Daemon
 from swarmctl.engineapi.upstream.engine_swarm import EngineSwarm
 from swarmctl.engineapi.upstream.host import HostEngine, split
-from swarmctl.engineapi.versions import VERSION, Version, text, translate_query
+from swarmctl.engineapi.versions import Version, text, translate_query
 
 Handler = Callable[[Call], Awaitable[Response | StreamResponse]]
 
@@ -178,7 +178,7 @@ class Dispatcher:
             return
         # The swarm command polls with GET, and a stream reconnects long after its request.
         is_poll = head.method == "GET" and head.header("User-Agent") == USER_AGENT
-        with users_command(enabled=not is_poll):
+        with users_command(enabled=not is_poll and not exchange.is_response_started):
             response = await self._respond(exchange)
         if response is not None:
             await exchange.send(response)
@@ -193,8 +193,7 @@ class Dispatcher:
         if route is None or await self._engine_swarm.answers(head):
             await self._forward_to_engine(exchange, version, path)
             return None
-        if version > VERSION:
-            await self._engine.gap(version)  # raises if the engine does not support this version
+        await self._engine.check_version(version)
         handler, name = route
         return await handler(self._call(exchange, version, path, name))
 

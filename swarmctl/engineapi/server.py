@@ -74,7 +74,7 @@ class ApiServer:
     async def run(self, on_retired: Callable[[], None] = lambda: None) -> None:
         """Serve clients. ``on_retired`` is called as soon as another server may start."""
         daemon = Daemon(self._daemon)
-        engine = HostEngine(self._engines)
+        engine = HostEngine(self._engines, daemon)
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(self._listener)
             stack.push_async_callback(daemon.close)

@@ -51,18 +51,19 @@ def needs_engine(call: Call, facts: EngineFacts) -> bool:
 
 
 class EngineEvents:
-    """Follows the engine's events for one request. Times are in nanoseconds since the epoch.
-
-    Attributes:
-        position: the time from which events are still to be delivered.
-    """
+    """Follows the engine's events for one request. Times are in nanoseconds since the epoch."""
 
     def __init__(self, call: Call, since: int | None, until: int | None) -> None:
         # With only an end, the engine sends all that it remembers.
         start = time.time_ns() if until is None else 0
-        self.position = start if since is None else since
+        call.exchange.position.setdefault("engine", start if since is None else since)
         self._call = call
         self._until = until
+
+    @property
+    def _position(self) -> int:
+        """The time from which events are still to be delivered."""
+        return int(self._call.exchange.position["engine"])
 
     async def lines(self) -> AsyncGenerator[bytes]:
         """Yield the events as JSON lines. Raise RefusedError if any could be missing."""
@@ -98,8 +99,8 @@ class EngineEvents:
         engine = self._call.engine
         await engine.check()
         now = time.time_ns()
-        if engine.monitor.facts.is_docker and self.position < now:
-            period = {"since": _format_time(self.position), "until": _format_time(now)}
+        if engine.monitor.facts.is_docker and self._position < now:
+            period = {"since": _format_time(self._position), "until": _format_time(now)}
             missed = [line async for line in engine.lines(self._call.version, "/events", period)]
             if len(missed) >= DOCKER_HISTORY:
                 raise RefusedError(503, "the engine no longer has all events since its start")
@@ -108,13 +109,13 @@ class EngineEvents:
         """Yield the events of one connection to the engine."""
         call = self._call
         query = {**call.query, "filters": format_filters(await _engine_filters(call))}
-        if self.position:
-            query["since"] = _format_time(self.position)
+        if self._position:
+            query["since"] = _format_time(self._position)
         async with contextlib.aclosing(call.engine.lines(call.version, "/events", query)) as lines:
             async for line in lines:
                 event = json.loads(line.strip() or b"{}")
                 shown = await _as_overlay(call, event) if _is_about_copy(event) else line
-                self.position = max(self.position, event.get("timeNano", 0) + 1)
+                call.exchange.position["engine"] = max(self._position, event.get("timeNano", 0) + 1)
                 yield shown
 
 

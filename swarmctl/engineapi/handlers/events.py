@@ -49,6 +49,7 @@ async def follow(call: Call) -> StreamResponse:
     content_type = call.exchange.head.preferred_type(JSON_STREAM_TYPES) or JSON_TYPE
     prefix = _RECORD_SEPARATOR if content_type == JSON_SEQUENCE_TYPE else b""
     follows = until is None or until > time.time_ns()
+    call.exchange.position.setdefault("swarm", time.time_ns() if since is None else since)
     from_engine = EngineEvents(call, since, until)
     has_engine_part = needs_engine(call, call.engine.monitor.facts)
     if has_engine_part and not follows:
@@ -60,7 +61,7 @@ async def follow(call: Call) -> StreamResponse:
                 await write(prefix + line)
 
     async def copy_from_swarm(write: Write) -> None:
-        async with contextlib.aclosing(_swarm_events(call, since, until)) as events:
+        async with contextlib.aclosing(_swarm_events(call, until)) as events:
             async for event in events:
                 if matches(event, filters):
                     await write(prefix + _line(event))
@@ -77,7 +78,9 @@ async def follow(call: Call) -> StreamResponse:
             log.warning("events.ended", reason=str(errors.exceptions[0]))
             raise errors.exceptions[0] from None
 
-    return StreamResponse(content_type=content_type, produce=produce, follows=follows)
+    return StreamResponse(
+        content_type=content_type, produce=produce, follows=follows, is_resumable=True
+    )
 
 
 def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]]) -> bool:
@@ -94,11 +97,9 @@ def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]])
     return has_labels(event.attributes, filters.get("label", ()))
 
 
-async def _swarm_events(
-    call: Call, since: int | None, until: int | None
-) -> AsyncGenerator[events_pb2.ObjectEvent]:
+async def _swarm_events(call: Call, until: int | None) -> AsyncGenerator[events_pb2.ObjectEvent]:
     """Yield the swarm's events, retrying whenever no manager is running on this node."""
-    resume = time.time_ns() if since is None else since
+    position = call.exchange.position
     end = math.inf if until is None else until
     backoff = Backoff(0.5, 5.0)
 
@@ -106,7 +107,7 @@ async def _swarm_events(
         return (end - time.time_ns()) / 1e9
 
     while True:
-        request = events_pb2.WatchEventsRequest(since_ns=resume)
+        request = events_pb2.WatchEventsRequest(since_ns=position["swarm"])
         is_last = remaining() <= 0
         if until is None:
             limit = None
@@ -119,7 +120,7 @@ async def _swarm_events(
                 async for message in messages:
                     backoff.reset()
                     for event in message.events:
-                        resume = max(resume, event.time_ns + 1)
+                        position["swarm"] = max(position["swarm"], event.time_ns + 1)
                         if event.time_ns <= end:
                             yield event
                     if is_last:

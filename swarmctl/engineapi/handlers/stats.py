@@ -80,27 +80,28 @@ async def stats(call: Call) -> Response | StreamResponse:
                 async for sample in samples:
                     await write(await container.complete(sample))
 
-    return StreamResponse(content_type=JSON_TYPE, produce=produce, follows=True)
+    return StreamResponse(content_type=JSON_TYPE, produce=produce, follows=True, is_resumable=True)
 
 
 class _Container:
     """Reads the counters of a container's interfaces, also after the container has restarted."""
 
     def __init__(self, call: Call) -> None:
-        self._reference = call.name
+        self._position = call.exchange.position
+        self._position.setdefault("container", call.name)
         self._engine = call.engine
         self._pid = self._engine_pid = 0
         self._chosen_names: dict[str, str] = {}  # by the prefix of the name that the engine knows
 
     @property
     def path(self) -> str:
-        return f"/containers/{quote(self._reference, safe='')}"
+        return f"/containers/{quote(self._position['container'], safe='')}"
 
     async def find(self) -> ListedContainer | None:
         """Look up the container without changing it, and refer to it by its ID from now on."""
-        listed = await find_container(self._engine, self._reference)
+        listed = await find_container(self._engine, self._position["container"])
         if listed is not None:
-            self._reference = listed["Id"]
+            self._position["container"] = listed["Id"]
         return listed
 
     async def inspect(self) -> Response:
@@ -108,7 +109,7 @@ class _Container:
         status, kind, body = await self._engine.forward("GET", f"{self.path}/json", None)
         if status == 200:
             container: InspectedContainer = json.loads(body)
-            self._reference = container["Id"]
+            self._position["container"] = container["Id"]
             self._pid = container["State"]["Pid"]
             self._chosen_names = _chosen_names(container)
             if socket := self._engine.monitor.find():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import platform
 from typing import Final
 
@@ -11,6 +10,7 @@ from swarm import release
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.convert import Json
 from swarm.docker.json_enums import LIFECYCLES
+from swarm.linux import capacity
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.specs.objects import cluster_json
@@ -24,8 +24,6 @@ from swarmctl.warnings.raft_settings import ineffective_settings
 
 PING_TIMEOUT: Final = 3.0
 """Seconds for which a ping, which precedes every ``docker`` command, waits for the daemon."""
-
-_PAGE: Final = "SC_PAGE_SIZE"
 
 
 async def ping(call: Call) -> Response:
@@ -138,8 +136,8 @@ def _host(node: local_pb2.InfoResponse) -> Json:
     """Return the fields of ``/info`` that are known without an engine."""
     return {
         "Name": node.hostname,
-        "NCPU": os.cpu_count(),
-        "MemTotal": os.sysconf(_PAGE) * os.sysconf("SC_PHYS_PAGES"),
+        "NCPU": capacity.cores(),
+        "MemTotal": capacity.memory_bytes(),
         "KernelVersion": platform.release(),
         "OperatingSystem": "Linux",
         "OSType": "linux",
