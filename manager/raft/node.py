@@ -45,6 +45,7 @@ from manager.replication import (
     first_exception,
 )
 from swarm.errors import InvariantError, SwarmError, UnavailableError
+from swarm.util.threads import finish
 
 T = TypeVar("T")
 
@@ -154,34 +155,37 @@ class RaftNode:
             StateLostError: the disk is an old copy.
             InvariantError: a bug; the process should end.
         """
+        with ThreadPoolExecutor(1, thread_name_prefix="raft-disk") as disk:
+            self._disk = disk
+            try:
+                await self._take_part(disk)
+            finally:
+                # A cancelled write still runs on the thread; close the files after it.
+                await finish(disk.submit(self._storage.close))
+
+    async def _take_part(self, disk: ThreadPoolExecutor) -> None:
         loop = asyncio.get_running_loop()
         try:
-            with ThreadPoolExecutor(1, thread_name_prefix="raft-disk") as disk:
-                self._disk = disk
-                try:
-                    stored = await loop.run_in_executor(disk, self._storage.load)
-                    core = self._core = self._create_core(self._config, stored, self._rng)
-                    self._replay_to = core.log.commit
-                    self._transport.update_members(core.log.membership.members)
-                    self._run_round(core)
-                    if core.is_only_voter:
-                        core.campaign()
-                    self._wake.set()
-                    async with asyncio.TaskGroup() as tasks:
-                        tasks.create_task(self._drive(core))
-                        tasks.create_task(self._write(core, disk))
-                        tasks.create_task(self._tick(core))
-                        tasks.create_task(self._compact(core))
-                        tasks.create_task(
-                            self._transport.run(
-                                partial(self._deliver, core),
-                                core.report_unreachable,
-                                core.report_disconnected,
-                            )
-                        )
-                finally:
-                    # A cancelled write still runs on the thread; close the files after it.
-                    disk.submit(self._storage.close).result()
+            stored = await loop.run_in_executor(disk, self._storage.load)
+            core = self._core = self._create_core(self._config, stored, self._rng)
+            self._replay_to = core.log.commit
+            self._transport.update_members(core.log.membership.members)
+            self._run_round(core)
+            if core.is_only_voter:
+                core.campaign()
+            self._wake.set()
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._drive(core))
+                tasks.create_task(self._write(core, disk))
+                tasks.create_task(self._tick(core))
+                tasks.create_task(self._compact(core))
+                tasks.create_task(
+                    self._transport.run(
+                        partial(self._deliver, core),
+                        core.report_unreachable,
+                        core.report_disconnected,
+                    )
+                )
         except BaseExceptionGroup as group:
             self._stopped = first_exception(group)
             raise self._stopped from group

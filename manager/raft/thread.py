@@ -1,9 +1,9 @@
 """Runs a Raft node in its own thread, so that the manager's other work delays no heartbeat.
 
-The state machine and all callers stay in the main loop. The thread sends entries, changes of status
-and the results of calls to it through one queue, ``call_soon_threadsafe``. They therefore arrive in
-order: when a call returns, the state machine has applied everything that the node had applied by
-then.
+The state machine and all callers stay in the main loop. The thread sends entries and changes of
+status to it through one queue. At the end of each call, it adds a marker to that queue, for which
+the caller waits. So when a call returns or fails, the state machine has applied everything that the
+node had applied by then.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from manager.raft.node import RaftNode, RaftStatus
 from manager.replication import DroppedError, QuorumLostError, StateMachine
 from swarm.errors import InvariantError, SwarmError, UnavailableError
 from swarm.timing import MAIN_LOOP_TIMEOUT
+from swarm.util.threads import finish
 
 T = TypeVar("T")
 
@@ -38,7 +39,10 @@ log = structlog.get_logger("manager.raft")
 
 
 async def call_in(loop: asyncio.AbstractEventLoop, call: Callable[[], Awaitable[T]]) -> T:
-    """Await ``call`` in another thread's event loop. Cancelling the caller cancels the call."""
+    """Await ``call`` in another thread's event loop. Cancelling the caller cancels the call.
+
+    The result may overtake callbacks that the other thread has scheduled in the caller's loop.
+    """
 
     async def run() -> T:
         return await call()
@@ -77,39 +81,54 @@ class RaftThread:
         loop = self._loop = uvloop.new_event_loop()
         stop = asyncio.Event()
         with ThreadPoolExecutor(1, thread_name_prefix="raft") as thread:
-            ended = self._main.run_in_executor(thread, _run_loop, loop, stop)
+            ended = thread.submit(_run_loop, loop, stop)
             self._started.set()
             try:
                 await call_in(loop, self._run_node)
             finally:
                 self._loop = None
                 loop.call_soon_threadsafe(stop.set)
-                while not ended.done():  # it may need the main loop to finish
-                    with contextlib.suppress(asyncio.CancelledError):
-                        await asyncio.wait([ended])
+                await finish(ended)
                 # A caller may notice a failure first, and have this task cancelled.
                 failure = self._machine.failure or self._node.failure
                 if failure:
                     raise failure
 
     async def call(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Await ``call`` in the Raft thread's event loop.
+        """Await ``call`` in the Raft thread, and then wait until the main loop has its effects.
 
         Raises:
             UnavailableError: the thread is not running, or has exited during the call.
         """
         if self._loop is None:
             raise _not_running()
+        caught_up = asyncio.Event()
+
+        async def run() -> T:
+            try:
+                return await call()
+            finally:
+                self._machine.mark(caught_up)
+
         try:
-            result = await call_in(self._loop, call)
+            result = await call_in(self._loop, run)
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
             raise QuorumLostError("The manager stopped during the call.") from None
+        except SwarmError:
+            await caught_up.wait()
+            raise
+        await caught_up.wait()
         if self._machine.failure is not None:
             raise _not_running() from self._machine.failure
         return result
+
+    async def ping(self) -> None:
+        """Wait until the thread's event loop responds. This needs neither the disk nor a quorum."""
+        with contextlib.suppress(UnavailableError):
+            await self.call(partial(asyncio.sleep, 0))
 
     async def ready(self) -> None:
         await self._started.wait()
@@ -121,7 +140,7 @@ class RaftThread:
 
     async def propose(self, data: bytes) -> Any:
         applied = await self.call(partial(self._propose, data, self.status))
-        return applied.result()
+        return applied.result(timeout=0)
 
     async def read_barrier(self) -> int:
         return await self.call(self._node.read_barrier)
@@ -244,7 +263,7 @@ class _MachineProxy:
 
     def capture(self) -> Callable[[], bytes]:
         captured = self.send(self._machine.capture)
-        return lambda: captured.result()()  # noqa: PLW0108  # Defer the wait.
+        return lambda: captured.result()()  # noqa: PLW0108  # The encoding thread waits.
 
     def send(self, call: Callable[[], T], *, may_refuse: bool = False) -> Future[T]:
         """Queue a call for the main loop, and return a future for its result.
@@ -272,12 +291,16 @@ class _MachineProxy:
         self._calls.append(run)
         return result
 
-    def _flush(self) -> None:
-        """Send the queued calls to the main loop as one batch.
+    def mark(self, reached: asyncio.Event) -> None:
+        """Have the main loop set an event once it has run all calls that are queued so far."""
+        self._calls.append(reached.set)
+        self._flush()
 
-        This runs before any task result that depends on them can reach the main loop.
-        """
+    def _flush(self) -> None:
+        """Send the queued calls to the main loop as one batch."""
         calls = self._calls
+        if not calls:
+            return
         self._calls = []
 
         def run() -> None:

@@ -13,9 +13,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from support.waiting import until
 from unit.raft.test_raft_node import CONFIG, _NoTransport, _storage, _WordList
 
-from manager.raft import DroppedError, RaftNode, RaftRole, RaftThread
+from manager.raft import DroppedError, RaftNode, RaftRole, RaftThread, thread
 from swarm.errors import ConflictError, InvariantError, UnavailableError
 
 
@@ -106,3 +107,54 @@ async def test_only_the_thread_gets_a_higher_priority(tmp_path: Path) -> None:
     before = await nice_value()
     async with _running(tmp_path) as (raft, _, _):
         assert await raft.call(nice_value) < before == await nice_value()
+
+
+@pytest.fixture
+def instant_results(monkeypatch):
+    """Let the Raft thread finish each call before its caller awaits it, which then never yields."""
+
+    async def call_in(loop, call):
+        async def run():
+            return await call()
+
+        return asyncio.run_coroutine_threadsafe(run(), loop).result(20)
+
+    return lambda: monkeypatch.setattr(thread, "call_in", call_in)
+
+
+async def test_the_order_holds_if_awaiting_a_result_does_not_yield(tmp_path, instant_results):
+    async with _running(tmp_path) as (raft, words, _):
+        instant_results()
+        await raft.update_member(raft_id=7, addr="192.0.2.8:2377")
+        assert raft.status.members[7].addr == "192.0.2.8:2377"
+        assert (await raft.propose(b"a"))[1] == "a"
+
+        async def write_and_fail():
+            await raft._node.propose(b"b")
+            raise ConflictError("after the write")
+
+        with pytest.raises(ConflictError, match="after the write"):
+            await raft.call(write_and_fail)
+        assert words.words == ["a", "b"]
+
+
+async def test_the_thread_answers_while_it_waits_to_close_its_files(tmp_path, monkeypatch):
+    is_closing, may_close = threading.Event(), threading.Event()
+    async with _running(tmp_path) as (raft, _, task):
+        storage = raft._node._storage
+        close = storage.close
+        monkeypatch.setattr(
+            storage, "close", lambda: (is_closing.set(), may_close.wait(60), close())
+        )
+        storage.failing = True
+        try:
+            async with asyncio.timeout(30):
+                with pytest.raises(UnavailableError):
+                    await raft.propose(b"a")
+                await until(is_closing.is_set)
+                await raft.ping()
+            assert not task.done()
+        finally:
+            may_close.set()
+        await asyncio.wait([task])
+        assert "disk is full" in str(task.exception())
