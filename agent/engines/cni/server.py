@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import json
 from collections.abc import Callable, Mapping
@@ -85,7 +86,8 @@ class CniServer:
                 self._path.chmod(0o600)
             except OSError as error:
                 raise HostError(f"cannot listen on {self._path}: {error.strerror}") from error
-            async with server:
+            # Since Python 3.12, "async with" would wait for the calls instead of cancelling them.
+            with contextlib.closing(server):
                 await asyncio.get_running_loop().create_future()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
