@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from agent.linux.descriptors import lifted
+from swarm.linux.in_flight import send_descriptors
 from swarm.linux.userns import set_buffer
 
 DNS: Final = "dns"
@@ -88,7 +89,7 @@ def send(channel: socket.socket, entries: Collection[Held]) -> int:
         rows = [(held.key, held.path, *held.settings) for held in batch]
         descriptors = [sock.fileno() for held in batch for sock in held.sockets]
         text = json.dumps(rows if kind == DNS else {kind: rows})
-        socket.send_fds(channel, [text.encode()], descriptors)
+        send_descriptors(channel, text.encode(), descriptors)
     return len(batches)
 
 

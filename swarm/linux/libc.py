@@ -1,8 +1,9 @@
-"""Wrappers for system calls that some builds of Python 3.11 lack. They raise OSError on failure."""
+"""Wrappers for system calls that some builds of Python lack. They raise OSError on failure."""
 
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 
 IP_FREEBIND = 15
@@ -30,6 +31,8 @@ _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 
 glibc has wrappers for these calls only since version 2.36.
 """
+_SETRESUID = {"x86_64": 117, "aarch64": 147}
+"""System call numbers of setresuid, by architecture."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mount.argtypes = (
@@ -60,6 +63,14 @@ def pidfd_open(pid: int) -> int:
 def pidfd_send_signal(descriptor: int, number: int) -> None:
     """Send a signal to the process that a descriptor refers to."""
     _syscall("pidfd_send_signal", _PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+
+
+def set_thread_real_uid(uid: int) -> None:
+    """Change the real user ID of the calling thread. ``os.setresuid`` would change all threads."""
+    number = _SETRESUID.get(os.uname().machine)
+    if number is None or ctypes.sizeof(ctypes.c_long) != ctypes.sizeof(ctypes.c_int64):
+        raise OSError(errno.ENOSYS, "setresuid: this architecture is not supported")
+    _syscall("setresuid", number, uid, -1, -1)
 
 
 def inotify(path: os.PathLike[str], mask: int) -> int:
