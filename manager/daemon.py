@@ -20,6 +20,7 @@ import uvloop
 from manager.config import ManagerConfig
 from manager.process.front import Front
 from manager.process.gc_tuning import collect_garbage
+from manager.process.liveness import answer_probes
 from manager.process.log_migration import LogMovedError
 from manager.process.manager import Manager
 from manager.raft import RaftLockedError
@@ -117,6 +118,7 @@ async def _run(
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, stop, number)
     collecting = asyncio.create_task(collect_garbage(manager.store))
+    answering = asyncio.create_task(answer_probes(manager, options.run_dir))
     try:
         await task
     except asyncio.CancelledError:
@@ -126,6 +128,7 @@ async def _run(
             raise _RestartError(manager.unlock_key) from None
     finally:
         collecting.cancel()
+        answering.cancel()
 
 
 def _start_again(unlock_key: bytes | None) -> NoReturn:

@@ -48,6 +48,9 @@ MANAGER_SOCKET: Final = "manager/control.sock"
 MANAGER_READ_SOCKET: Final = "manager/reads.sock"
 """Path of the manager's socket for direct reads, relative to the run directory."""
 
+MANAGER_LIVENESS_SOCKET: Final = "manager/alive.sock"
+"""Path of the manager's socket for liveness probes, relative to the run directory."""
+
 MANAGER_ROLE_FILE: Final = "is-manager"
 """Name of an empty file that the daemon keeps in the run directory while its node is a manager.
 

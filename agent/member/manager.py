@@ -2,7 +2,7 @@
 
 The manager is a separate process so that a busy data plane never delays a Raft heartbeat. Each
 survives the other: a restarted agent finds the running manager through its pid file and watches it
-again.
+again, or replaces it if it is hung.
 
 As a systemd service would (sd_notify(3)), the manager reports through ``NOTIFY_SOCKET`` that it is
 ready (``READY=1``), what it is doing (``STATUS=``), or that it has failed (``ERRNO=``).
@@ -27,12 +27,14 @@ import structlog
 from agent.dataplane.drivers.host_routes import routes_label
 from agent.lifecycle import processes
 from agent.member.address import Addresses
+from agent.member.hung_manager import is_hung
 from agent.member.settings import InitOptions, RestoreOptions
 from agent.watched import Watched, wait_for
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import CERTIFICATES, ENCRYPT_NETWORKS_LABEL, ManagerExit
 from swarm.errors import DeadlineError, HostError
 from swarm.identity.keystore import KeyStore, LockedError
+from swarm.linux import libc
 from swarm.net.sockets import check_unix_path
 from swarm.settings.label_values import is_on
 from swarm.util.backoff import Backoff
@@ -334,15 +336,25 @@ class ManagerProcess:
             self._settled.set()
             return None
 
+    async def _kill_if_hung(self, process: processes.Process) -> None:
+        """Kill an adopted manager that is hung, and so would not handle SIGTERM."""
+        if process.child is None and await is_hung(process.pid, self._run_dir):
+            log.error("manager.hung", pid=process.pid)
+            self.status = "the manager was hung, and is being replaced"
+            with contextlib.suppress(ProcessLookupError):
+                libc.pidfd_send_signal(process.fd, signal.SIGKILL)
+
     async def _watch(self, process: processes.Process) -> None:
         """Wait for the manager process to exit, and stop it if cancelled."""
         self.pid = process.pid
         self.removed.set(False)
         self._restart_if_outdated()
         code: int | None = None
+        checking = asyncio.create_task(self._kill_if_hung(process))
         try:
             code = await processes.wait(process, self._pid_path)
         finally:
+            checking.cancel()
             self.pid = None
             self.locked = code == ManagerExit.LOCKED
             self.removed.set(code == ManagerExit.REMOVED)
