@@ -10,7 +10,7 @@ CHECK_PRIVILEGES = $(PYTHON) -I swarm/linux/capabilities.py
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help privileges runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-machines test-distribution test-migration-kernel record check docs soak combinations projects histories container-histories endure bench install package image lock clean
+.PHONY: help privileges runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-pythons test-machines test-distribution test-migration-kernel record check docs soak combinations projects histories container-histories endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -26,10 +26,11 @@ help:
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
 	@echo "  .ci/run [JOB...]     what CI runs: all of the above and make check; .ci/run --list names the jobs"
 	@echo "  make test-release    variants and the endurance test, to run before a release; not part of CI"
+	@echo "  make test-pythons    a part of these: make demo and make test with each supported Python; PYTHONS='3.12 trixie' selects some"
 	@echo "  make test-machines   the last part of these: the packages on emulated x86-64 and arm64 machines"
 	@echo "  make test-migration-kernel  a half-migrated swarm under a stock kernel in an emulated machine; not part of CI"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
-	@echo "  make check           format, lint, types, imports, spelling, all supported Python versions"
+	@echo "  make check           format, lint, types, imports, spelling"
 	@echo "  make hooks           run the fast checks before every commit"
 	@echo "  make coverage        make test with branch coverage, daemons included; the report is in build/coverage/html"
 	@echo "  make soak            simulated managers under random faults: SEEDS=1000 FIRST=0 (CORES=1: only Raft; SCHEDULER=1: only the scheduler; JOINT=1: with agents and gossip)"
@@ -95,7 +96,6 @@ check: $(STAMP)
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/codespell README.md CHANGELOG.md docs proto swarm swarmctl manager agent deploy tests
-	@bash deploy/testing/interpreters.sh
 
 ARGS ?=
 
@@ -137,7 +137,16 @@ MACHINE_TESTS = tests/hosts/test_machines.py
 test-release: test-tools
 	@bash deploy/packages.sh acme
 	$(WITH_ENGINES) $(PYTEST) --numprocesses 2 -m release --ignore $(MACHINE_TESTS) --costs 60 $(ARGS)
-	$(if $(ARGS),,$(MAKE) test-machines)
+	$(if $(ARGS),,$(MAKE) test-pythons test-machines)
+
+# A version stands for conda-forge's build, and the name of a Debian release for its own Python on a bare system.
+PYTHONS ?= $(shell grep -oP '^python-\K3\.\d+' deploy/programs.txt) trixie
+
+test-pythons: privileges
+	@set -e; for python in $(PYTHONS); do case $$python in \
+	  [0-9]*) deploy/testing/with-python.sh $$python make demo test ;; \
+	  *) FRESH_RELEASE=$$python deploy/testing/fresh.sh make demo test ;; \
+	esac; done
 
 test-machines: runtime
 	@bash deploy/packages.sh test hosts kernel machines

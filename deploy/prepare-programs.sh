@@ -9,6 +9,7 @@
 #   oldest-runtime  Ubuntu 22.04's versions of crun and conmon, in ../usr/bin
 #   python-x86_64, python-aarch64  the Python of the packages, which will be installed in PREFIX
 #   libbpf-x86_64, libbpf-aarch64  their libbpf
+#   python-3.11, python-3.12, ...  each supported Python, for the tests
 #
 # Nothing is installed: the programs are unpacked into a cache outside the checkout, once. Each file is pinned by its hash, so
 # an upload to Debian changes nothing. DEBIAN_MIRROR and CONDA_FORGE name other mirrors.
@@ -19,7 +20,10 @@ conda_forge=${CONDA_FORGE:-https://conda.anaconda.org/conda-forge}
 
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
-pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|old-compose|buildx|traefik|buf|oldest-runtime|python-ARCH|libbpf-ARCH [PREFIX]"
+pins=$(grep "^${1:-} " "$here/programs.txt") || die "usage: $0 engines|old-compose|buildx|traefik|buf|oldest-runtime|python-VERSION|python-ARCH|libbpf-ARCH [PREFIX]"
+if [[ $1 = python-3.* ]]; then
+  pins+=$'\n'$(grep -E '^python-(x86_64|libraries) ' "$here/programs.txt" | grep -v ' python-3')
+fi
 platform=linux-64
 case $1 in
   python-aarch64) platform=linux-aarch64 ;;

@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        job: [check, fresh, distribution, unprivileged, simulations, components, network, lab, docker, hosts]
+        job: [check, fresh, newest-python, distribution, unprivileged, simulations, components, network, lab, docker, hosts]
     # The tests expect Debian 12. They create namespaces and overlay file systems, which need real volumes below them.
     container:
       image: debian:12

@@ -53,14 +53,15 @@ PLUGINS = (
 PROGRAMS = {
     ".venv/bin/pytest": f'exec {sys.executable} -m pytest -p {" -p ".join(PLUGINS)} "$@" -n 0',
     ".venv/bin/swarm": 'echo demo >> ran; [ "$BROKEN" != demo ]',
-    "deploy/testing/interpreters.sh": 'echo check >> ran; [ "$BROKEN" != check ]',
+    ".venv/bin/codespell": 'echo check >> ran; [ "$BROKEN" != check ]',
     "deploy/packages.sh": 'case "$BROKEN $*" in tools*podman*) exit 1 ;; esac',
     "deploy/prepare-programs.sh": "echo /engines",
     "swarm/linux/capabilities.py": "",
     # The small project needs no bare system, and the other tests leave no idle time.
     "deploy/testing/fresh.sh": 'exec "$@"',
+    "deploy/testing/with-python.sh": 'shift; exec "$@"',
     ".ci/when-idle": 'exec "$@"',
-    **{f".venv/bin/{name}": "" for name in ("ruff", "mypy", "lint-imports", "codespell")},
+    **{f".venv/bin/{name}": "" for name in ("ruff", "mypy", "lint-imports")},
 }
 INSTALLED = (
     *("pyproject.toml", "deploy/requirements.txt", "deploy/build_stubs.py", "deploy/prepare.sh"),
@@ -169,7 +170,7 @@ def test_the_jobs_run_every_test_that_is_not_for_releases(tmp_path, together):
         assert output.endswith(": passed\n")
         times = output.partition("minutes that the jobs took")[2]
         assert set(chosen or jobs()) <= set(times.split())
-    expected = names("short", "long", "long_distribution", "long_distribution")
+    expected = names("short", "short", "long", "long_distribution", "long_distribution")
     assert ran(tmp_path) == sorted(["demo", "check", *expected])
 
 
@@ -241,6 +242,7 @@ def test_an_unknown_job_is_refused(tmp_path):
         ("check", "check", "distribution"),
         ("demo", "fresh", "check"),
         ("unit:short", "fresh", "check"),
+        ("unit:short", "newest-python", "check"),
         ("lab:long_distribution", "distribution", "check"),
         ("lab:long", "lab", "simulations"),
         ("sim:long", "simulations", "lab"),

@@ -19,6 +19,7 @@ import pytest
 from support.harness.ports import free_port
 
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
+from swarm.linux import libc
 from swarm.process.notify import Notifier
 
 
@@ -165,7 +166,7 @@ def front_of(process: Process) -> int:
 async def test_the_front_ends_with_the_manager(process: Process) -> None:
     await process.start()
     await process.said()
-    front = os.pidfd_open(front_of(process))
+    front = libc.pidfd_open(front_of(process))
     assert process.process is not None
     process.process.kill()
     await process.ended()

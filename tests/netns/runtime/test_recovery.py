@@ -16,6 +16,7 @@ from agent.runtime.bundle import Bundle
 from agent.runtime.runtime import Runtime
 from agent.runtime.spec import Container, ContainerSpec, State
 from swarm.errors import NotFoundError
+from swarm.linux import libc
 
 MakeSpec = Callable[..., ContainerSpec]
 
@@ -27,10 +28,10 @@ def monitor_of(container: Container) -> int:
 
 async def end_of(pid: int, number: int) -> None:
     """Send a signal to a process and wait until it has ended, without touching it otherwise."""
-    process = os.pidfd_open(pid)
+    process = libc.pidfd_open(pid)
     ended = asyncio.Event()
     asyncio.get_running_loop().add_reader(process, ended.set)
-    signal.pidfd_send_signal(process, number)
+    libc.pidfd_send_signal(process, number)
     await asyncio.wait_for(ended.wait(), 10)
     asyncio.get_running_loop().remove_reader(process)
     os.close(process)
@@ -124,7 +125,7 @@ async def test_kill_of_the_monitor_is_noticed_and_takes_the_command_along(
     spec = make_spec("sleep", "600")
     await node.runtime.create(spec)
     container = await node.runtime.start(spec.id)
-    command = os.pidfd_open(container.pid)
+    command = libc.pidfd_open(container.pid)
     session = await node.runtime.attach(spec.id)
     os.kill(monitor_of(container), signal.SIGKILL)
     assert await node.runtime.wait(spec.id) == 137

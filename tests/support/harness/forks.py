@@ -26,6 +26,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from swarm.linux import libc
 from swarm.process import footprint
 
 TESTS = Path(__file__).parents[2]
@@ -68,7 +69,7 @@ class Fork:
                 self.stdin, self.stdout = os.fdopen(ours_in, "wb"), os.fdopen(ours_out, "rb")
                 streams = (stdin, stdout, 2)
             self.pid = _ask(script, [arguments, dict(environment), str(Path.cwd())], streams)
-        self._handle: BinaryIO = os.fdopen(os.pidfd_open(self.pid), "rb")
+        self._handle: BinaryIO = os.fdopen(libc.pidfd_open(self.pid), "rb")
 
     def poll(self) -> int | None:
         """Return its exit status, or None while it runs."""
@@ -82,7 +83,7 @@ class Fork:
     def kill(self) -> None:
         if self.poll() is None:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._handle.fileno(), signal.SIGKILL)
+                libc.pidfd_send_signal(self._handle.fileno(), signal.SIGKILL)
 
     def _status_within(self, seconds: float) -> int | None:
         if self._status is None:

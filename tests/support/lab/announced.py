@@ -9,6 +9,7 @@ from pathlib import Path
 
 from swarm.api import codec
 from swarm.errors import HostError
+from swarm.linux import libc
 from swarm.reports.facts import AnnouncementFacts, AnnouncementsQuestion, Facts, Question
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import DockerEngine
@@ -37,6 +38,6 @@ def kill(process: Path) -> None:
     with suppress(FileNotFoundError, ProcessLookupError):
         directory = os.open(process, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            signal.pidfd_send_signal(directory, signal.SIGKILL)
+            libc.pidfd_send_signal(directory, signal.SIGKILL)
         finally:
             os.close(directory)
