@@ -127,6 +127,9 @@ UNLIST_DELAY: Final = 2.0
 MIN_HOST_SILENCE: Final = 10.0
 """Minimum silence of a keeper after which its host counts as dead, whatever the period."""
 
+LEAVE_CALL_TIMEOUT: Final = 86400.0
+"""Seconds that a client waits for a node to leave, which includes its tasks' stop grace periods."""
+
 KILL_TIMEOUT: Final = 10.0
 """How long a task has to exit after SIGKILL, before it is replaced anyway. Its disk may hang."""
 

@@ -99,6 +99,8 @@ class LocalService:
             response.local_data_path_addr = info.configured.data_path_nat
         running = member.running
         if running is not None:
+            if leave_warning := running.leave_warning:
+                response.warnings.append(codec.encode(leave_warning))
             response.data_path_port = running.data_path_port
             response.fast_path = running.dataplane.fast_path if running.dataplane else ""
             response.managers.extend(

@@ -9,6 +9,7 @@ Start reading at ``plugins``.
 
 - ``plugins``: serves the plugin sockets, whatever state the node is in.
 - ``host``: tracks the engine's availability and events. ``detect`` finds its socket.
+- ``busy``: finds the containers about which a healthy engine answers no request.
 - ``parts``: the calls that reach the engine, which the simulation replaces.
 - ``adapter``: the common interface of all engines, and its implementation for Podman.
 - ``docker``: the implementation for Docker. ``facts`` parses the engine's labels and plugins, and

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import structlog
 
 from agent.engines.adapter import Adapter, Podman
+from agent.engines.busy import BusyContainers, skipping_busy
 from agent.engines.descriptions import Container
 from agent.engines.detect import EngineVersion, Event
 from agent.engines.facts import data_paths, engine_facts
@@ -103,11 +104,13 @@ class Docker(Adapter):
 
     Attributes:
         network_changes: counts the restarts and events that have outdated a list of networks.
+        busy: the containers that block calls. The host's engine replaces this with its own.
     """
 
     def __init__(self, path: Path, client: type[Engine] = Engine) -> None:
         super().__init__(client(path), client(path, chunked=False), EngineVersion(api=()))
         self.network_changes = 0
+        self.busy = BusyContainers(self.api.call)
         self._data_root = ""
         self._warnings: frozenset[str] = frozenset()
         self._changes = 0  # restarts and events that may have changed the description
@@ -117,6 +120,7 @@ class Docker(Adapter):
         self._reloaded_at = 0.0
 
     async def close(self) -> None:
+        await self.busy.close()
         await self.api.close()
         await self.plain.close()
 
@@ -316,7 +320,10 @@ class Docker(Adapter):
 
     async def inspect(self, container_id: str, read: Callable[[Any], T]) -> T:
         """Inspect a container and parse the response with ``read``. This waits while it starts."""
-        return await self._get(f"/containers/{container_id}/json", read, timeout=INSPECT_SECONDS)
+        with self.busy.watching(container_id):
+            return await self._get(
+                f"/containers/{container_id}/json", read, timeout=INSPECT_SECONDS
+            )
 
     async def network_names(self, container_id: str) -> list[str]:
         """Return the names of a container's networks, without waiting for it to start."""
@@ -327,9 +334,15 @@ class Docker(Adapter):
         return await self._get("/containers/json", read, filters={"id": [container_id]})
 
     async def find_container(self, container_id: str) -> Any:
-        """Inspect a container. Return None if it has been removed, or is damaged."""
+        """Inspect a container. Return None if it has been removed, or is damaged.
+
+        Raises:
+            ContainerBusyError: the engine is busy with it.
+        """
         try:
-            return await self.inspect(container_id, dict)
+            return await self.busy.unless_busy(
+                container_id, partial(self.inspect, container_id, dict)
+            )
         except EngineError:
             return None
 
@@ -423,8 +436,13 @@ class Docker(Adapter):
         await self.api.call("POST", f"/networks/{network}/disconnect", request)
 
     async def disconnect_all(self, network_id: str) -> None:
-        for container_id in (await self.endpoints(network_id)).values():
-            await self.disconnect(network_id, container_id)
+        """Disconnect a network's containers, except those that the engine is busy with."""
+
+        async def disconnect(container_id: str) -> None:
+            request = partial(self.disconnect, network_id, container_id)
+            await self.busy.unless_busy(container_id, request)
+
+        await skipping_busy(disconnect, filter(None, (await self.endpoints(network_id)).values()))
 
     async def remove_network(self, network_id: str) -> None:
         await self.api.call("DELETE", f"/networks/{network_id}")

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
+from agent.engines.busy import BusyContainers
 from agent.engines.detect import DOCKER, PODMAN, Event, find_engine
 from agent.engines.parts import ENGINE_PARTS, EngineParts
 from agent.lifecycle.supervision import first_of
@@ -96,6 +97,7 @@ class HostEngine:
         chosen: the daemon's option ``--engine``; None to look for a socket.
         parts: the calls that reach the engine and its containers.
         watcher: knows whether containers run, even while the engine is down.
+        busy: knows the containers about which the engine does not answer.
         last: the adapter of the most recently connected engine, if any.
     """
 
@@ -103,6 +105,7 @@ class HostEngine:
         self.chosen = chosen
         self.parts = parts
         self.watcher = ContainerWatcher(self, parts.processes, parts.find_empty)
+        self.busy = BusyContainers(self.call)
         self.state = Watched(EngineState(phase=Phase.CONNECTING))
         self.last: Adapter | None = None
         self._dockers: dict[Path, Docker] = {}
@@ -154,6 +157,12 @@ class HostEngine:
         """Wait until the engine is missing or down."""
         await self.state.until(lambda: not self.can_run)
 
+    async def down_for(self, seconds: float) -> None:
+        """Wait until an outage has lasted for some time."""
+        loop = asyncio.get_running_loop()
+        while not self.state.value.problem or loop.time() - self.state.value.since < seconds:
+            await self.state.changed(RETRY)
+
     async def require(self) -> Adapter:
         """Return the engine's adapter. Raise UnavailableError if the engine is missing or down."""
         await self.state.until(lambda: self.state.value.phase is not Phase.CONNECTING)
@@ -167,7 +176,8 @@ class HostEngine:
 
     async def is_unhealthy(self, container_id: str) -> bool | None:
         """Return whether a container's health check has failed, or None if it has no check."""
-        description = await self.call("GET", f"/containers/{container_id}/json")
+        path = f"/containers/{container_id}/json"
+        description = await self.busy.unless_busy(container_id, lambda: self.call("GET", path))
         # Imported lazily, so that hosts without an engine never load the HTTP library.
         from agent.engines.health import Health
 
@@ -182,6 +192,7 @@ class HostEngine:
         if path not in self._dockers:
             adapter = await self.parts.load_docker()
             self._dockers[path] = self._dockers.get(path) or adapter(path)
+            self._dockers[path].busy = self.busy
         return self._dockers[path]
 
     @contextlib.contextmanager
@@ -216,6 +227,7 @@ class HostEngine:
                     self._went_down(path, error)
                 await asyncio.sleep(RETRY)
         finally:
+            await self.busy.close()
             for docker in self._dockers.values():
                 await docker.close()
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from agent.engines import stale_endpoints
+from agent.engines.busy import skipping_busy
 from agent.engines.docker import Docker, EngineNetwork
 from agent.engines.plugin import NAME
 from agent.engines.subnets import SharedSubnets
@@ -116,6 +117,7 @@ class EngineNetworks:
         self._provided: dict[str, Network] = {}  # the networks of tasks, by their copies' names
         self._removing = ""  # the ID of the copy that we are removing
         self._next_pass: asyncio.Event | None = None  # set when the next reconciliation has ended
+        self._has_skipped = False  # whether a busy container still has an outdated ID
         self._withdrawn = False
         self._refusals: dict[str, str] = {}
         """The last creation error of each network, kept so that it is logged only once.
@@ -287,8 +289,12 @@ class EngineNetworks:
             self._refusals = refusals
             known = self._last_list() or await self._list()
             await self._restore_provided(known, needed)
-            await self._reconnect_containers(known, attachable)
-        return all(accepted)
+            copies = {copy.name: copy.id for copy in known if self._swarm_id(copy) in attachable}
+            if copies == self.copies and not self._has_skipped:
+                return all(accepted)
+            stale = await self._find_stale_containers(known, attachable, copies)
+        # Tasks need the lock, so it is not held during calls about single containers.
+        return await self._reconnect_containers(stale, copies) and all(accepted)
 
     async def _restore_provided(
         self, known: Sequence[EngineNetwork], needed: Collection[str]
@@ -301,13 +307,14 @@ class EngineNetworks:
             elif name not in names:
                 await self._create(network, name)
 
-    async def _reconnect_containers(
-        self, known: Sequence[EngineNetwork], attachable: Mapping[str, Network]
-    ) -> None:
-        """Let the containers that are not running start on the current copies."""
-        copies = {copy.name: copy.id for copy in known if self._swarm_id(copy) in attachable}
-        if copies == self.copies:
-            return
+    async def _find_stale_containers(
+        self,
+        known: Sequence[EngineNetwork],
+        attachable: Mapping[str, Network],
+        copies: dict[str, str],
+    ) -> list[str]:
+        """Return the stopped containers with outdated IDs. Add any missing copy to ``copies``."""
+        stale = []
         by_name = {network.spec.annotations.name: network for network in attachable.values()}
         taken = {copy.name for copy in known}
         for container in await self._docker.standalone_containers(stale_endpoints.NOT_RUNNING):
@@ -318,9 +325,20 @@ class EngineNetworks:
                     copies[name] = await self._create(by_name[original], name)
                     taken.add(name)
             if stale_endpoints.stale_networks(container, copies):
-                await stale_endpoints.reconnect(self._docker, container["Id"], copies)
-                self.reconnected()
+                stale.append(container["Id"])
+        return stale
+
+    async def _reconnect_containers(self, stale: Sequence[str], copies: Mapping[str, str]) -> bool:
+        """Let stopped containers start on the current copies. Return False if one was busy."""
+
+        async def reconnect(container_id: str) -> None:
+            await stale_endpoints.reconnect(self._docker, container_id, copies)
+            self.reconnected()
+
+        is_complete = await skipping_busy(reconnect, stale)
         self.copies = copies
+        self._has_skipped = not is_complete
+        return is_complete
 
     async def _offer(
         self, network: Network, present: Mapping[tuple[str, str], EngineNetwork], *, has_tasks: bool

@@ -42,6 +42,9 @@ if TYPE_CHECKING:
 ENGINE_PAUSE: Final = 0.5
 """Seconds between two checks for a Docker engine."""
 
+WITHDRAW_OUTAGE: Final = 30.0
+"""Length of an engine outage after which a leaving node leaves its networks there, in seconds."""
+
 log = structlog.get_logger(component="engines")
 
 
@@ -246,7 +249,9 @@ class Plugins:
         self._cni_server.refused.clear()
         try:
             if self._docker.value is not None:
-                await self._docker.value.networks.withdraw()
+                withdrawal = self._docker.value.networks.withdraw()
+                if await first_of(withdrawal, self.engine.down_for(WITHDRAW_OUTAGE)) == 1:
+                    log.warning("engine.networks.left", reason=self.engine.state.value.problem)
         except SwarmError as error:
             log.warning("engine.networks.left", reason=str(error))
 

@@ -12,17 +12,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
 import structlog
 
 from agent.engines.blank_endpoints import BlankEndpoints
+from agent.engines.busy import ContainerBusyError, skipping_busy
 from agent.engines.docker import Docker, EngineNetwork
 from agent.engines.host import HostEngine
 from agent.engines.plugin import NAME, Call
 from agent.networks import NetworksGate
+from agent.watched import wait_for
 from swarm.contract import BLANK_OPTION
 from swarm.docker.client import EngineError
 from swarm.errors import SwarmError
@@ -55,6 +57,7 @@ class RefusedConnections:
         self._undone = undone
         self._blanks = BlankEndpoints()
         self._refused_ids: deque[str] = deque(maxlen=_REMEMBERED_ENDPOINTS)
+        self._skipped: set[str] = set()  # the IDs of busy containers
         self._found: dict[tuple[str, EngineNetwork], Any] = {}
         """The refused endpoints' settings, by container ID and network."""
 
@@ -84,17 +87,28 @@ class RefusedConnections:
     async def run(self) -> None:
         """Search and undo whenever :attr:`due` is set, until cancelled."""
         while True:
-            await self.due.wait()
+            await wait_for(self.due, RETRY if self._skipped else None)
             await self._engine.up()
+            if not self.due.is_set() and all(map(self._docker.busy.get, self._skipped)):
+                continue
             self.due.clear()
+            self._skipped.clear()
             try:
                 await self._search_and_wait()
                 for container_id, copy in tuple(self._found):
-                    await self._undo(container_id, copy)
+                    with self._skipping_if_busy(container_id):
+                        await self._undo(container_id, copy)
             except SwarmError as error:
                 log.info("connections.undo.delayed", reason=str(error))
                 await asyncio.sleep(RETRY)
                 self.due.set()
+
+    @contextlib.contextmanager
+    def _skipping_if_busy(self, container_id: str) -> Iterator[None]:
+        try:
+            yield
+        except ContainerBusyError:
+            self._skipped.add(container_id)
 
     async def _search_and_wait(self) -> None:
         """Search, and then wait for :data:`UNDO_DELAY`, or until an affected container stops."""
@@ -112,13 +126,19 @@ class RefusedConnections:
         running = await self._docker.standalone_containers(("running", "paused"))
         networks = await self._docker.networks() if running else []
         copies = {network.name: network for network in networks if network.driver == NAME}
-        for listed in running if copies else ():
-            container = await self._docker.find_container(listed["Id"])  # The list omits them.
+
+        async def search(container_id: str) -> None:
+            container = None
+            with self._skipping_if_busy(container_id):
+                container = await self._docker.find_container(container_id)  # The list omits them.
             if container is None or not _has_sandbox(container):
-                continue
+                return
             for name, endpoint in (container["NetworkSettings"]["Networks"] or {}).items():
                 if name in copies and self._is_refused(endpoint, copies[name]):
-                    self._found[listed["Id"], copies[name]] = endpoint
+                    self._found[container_id, copies[name]] = endpoint
+
+        if copies:
+            await skipping_busy(search, (listed["Id"] for listed in running))
 
     def _is_refused(self, endpoint: Any, copy: EngineNetwork) -> bool:
         """Return whether an endpoint that a running container lists is left from a refusal."""

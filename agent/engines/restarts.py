@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
+from agent.engines.busy import skipping_busy
 from agent.engines.plugin import NAME
 from agent.session.service import Session
 from swarm.errors import SwarmError
@@ -78,11 +79,16 @@ async def restart_failed(docker: Docker, copies: Collection[str]) -> bool:
 
     ``copies`` are the names of the swarm's networks in the engine.
     """
+    stopped = []
+
+    async def inspect(container_id: str) -> None:
+        stopped.append(await docker.find_container(container_id))
+
     try:
         listed = await docker.standalone_containers(["exited"])
         if not listed:
             return True
-        stopped = [await docker.find_container(entry["Id"]) for entry in listed]
+        has_all = await skipping_busy(inspect, (entry["Id"] for entry in listed))
         startup = await docker.startup()
     except SwarmError as error:
         log.debug("containers.unknown", reason=str(error))
@@ -93,7 +99,8 @@ async def restart_failed(docker: Docker, copies: Collection[str]) -> bool:
     for container in filter(None, stopped):
         if is_due(container, startup, booted_at=booted_at, now=now, copies=copies):
             due.append(container["Id"])
-    return all(await asyncio.gather(*(_start(docker, container_id) for container_id in due)))
+    started = await asyncio.gather(*(_start(docker, container_id) for container_id in due))
+    return has_all and all(started)
 
 
 def is_due(

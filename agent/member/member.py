@@ -424,9 +424,11 @@ class Member:
 
         Standalone containers keep running, but lose the cluster's networks.
 
-        Unless it is forced, a manager leaves only if the other managers keep their quorum.
+        Unless it is forced, a manager leaves only if the other managers keep their quorum. Once the
+        tasks are being stopped, the node leaves even if the caller is cancelled.
         """
-        async with self.changing:
+        async with contextlib.AsyncExitStack() as lock:
+            await lock.enter_async_context(self.changing)
             if self.membership.damage and force:
                 await self.reset()
                 return
@@ -441,26 +443,44 @@ class Member:
                 await self.manager_client.check_leave(
                     info.node_id, majority=await self.log_kind() == "raft"
                 )
-            if self.running is not None:
-                try:
-                    await self.running.leave()
-                except SwarmError as error:
-                    log.warning("member.leave.incomplete", reason=str(error))
-            if info.manager:
-                # If not even the local manager grants a session, there is probably no leader that
-                # could remove this node.
-                is_cut_off = self.running is not None and self.running.session_error
-                forced = CUT_OFF_LEAVE_TIMEOUT if is_cut_off else FORCED_LEAVE_TIMEOUT
-                try:
-                    await self._leave_managers(forced if force else LEAVE_TIMEOUT, force=force)
-                except SwarmError as error:
-                    if not force:
-                        await cancel(self._running_task)
-                        self.start_running()  # stay in the cluster, with new networks
-                        raise
-                    log.warning("member.leave.forced", reason=str(error))
-            await self.reset()
-            log.info("member.left", node=info.node_id)
+            departure = self._group.create_task(self._depart(info, lock.pop_all(), force=force))
+        if error := await asyncio.shield(departure):
+            raise error
+
+    async def _depart(
+        self, info: MemberInfo, lock: contextlib.AsyncExitStack, *, force: bool
+    ) -> Exception | None:
+        """Leave and release ``lock``. An error is returned, so that it does not end the daemon."""
+        async with lock:
+            try:
+                await self._stop_and_leave(info, force=force)
+            except (SwarmError, OSError) as error:
+                log.warning("member.leave.failed", reason=str(error))
+                return error
+        return None
+
+    async def _stop_and_leave(self, info: MemberInfo, *, force: bool) -> None:
+        if (running := self.running) is not None:
+            try:
+                await running.stop_tasks()
+                await running.leave()
+            except SwarmError as error:
+                log.warning("member.leave.incomplete", reason=str(error))
+        if info.manager:
+            # If not even the local manager grants a session, there is probably no leader that
+            # could remove this node.
+            is_cut_off = self.running is not None and self.running.session_error
+            forced = CUT_OFF_LEAVE_TIMEOUT if is_cut_off else FORCED_LEAVE_TIMEOUT
+            try:
+                await self._leave_managers(forced if force else LEAVE_TIMEOUT, force=force)
+            except SwarmError as error:
+                if not force:
+                    await cancel(self._running_task)
+                    self.start_running()  # stay in the cluster, with new networks
+                    raise
+                log.warning("member.leave.forced", reason=str(error))
+        await self.reset()
+        log.info("member.left", node=info.node_id)
 
     async def _leave_managers(self, seconds: float, *, force: bool) -> None:
         try:

@@ -67,6 +67,7 @@ from swarm.errors import HostError, SwarmError
 from swarm.identity.certs import Credentials, Role
 from swarm.model import Network, NodeDescription, NodeRole, Peer
 from swarm.reports.overlaps import SubnetOverlap
+from swarm.reports.problems import Problem
 from swarm.settings.routes import routes_of
 from swarm.util.backoff import Backoff
 from swarm.util.disk import DISK_TIMEOUT
@@ -79,6 +80,9 @@ NETWORKS_RETRY: Final = (1.0, 30.0)
 
 GOSSIP_RETRY: Final = 5.0
 DETACH_TIMEOUT: Final = 5.0
+
+MAX_NAMED_TASKS: Final = 3
+"""Number of tasks that a leaving node names while it waits for them."""
 
 Companion: TypeAlias = Callable[[Session], Coroutine[Any, Any, None]]
 """A coroutine function that runs alongside the node's session, and is cancelled with it."""
@@ -209,6 +213,7 @@ class RunningMember:
         self.gossiping = Gossiping(settings, info, self.session, self._restore.receive, parts)
         self._runner: asyncio.Task[None] | None = None
         self._runner_failure = ""
+        self._is_leaving = False
         self.sessions = 0
 
     def _describe(self) -> NodeDescription:
@@ -270,6 +275,8 @@ class RunningMember:
     @property
     def problem(self) -> str:
         """The reason why this node cannot run tasks, with a remedy. Empty if it can."""
+        if self._is_leaving:
+            return "this node is leaving the swarm"
         problem = (
             self._address_problem()
             or self._crash_problem()
@@ -376,8 +383,29 @@ class RunningMember:
         seconds, stays_up = self._settings.stop_lease, self._parts.host_stays_up
         await announce_restart(self.session, seconds, stays_up, self._briefer.ask_for_lease)
 
+    async def stop_tasks(self) -> None:
+        """Stop all tasks gracefully, and have the managers place their replacements elsewhere."""
+        self._is_leaving = any(task.spec.attachment is None for task in self.session.tasks())
+        self._changes.notify()
+        if self._tasks is not None:
+            await self._tasks.stop_all()
+
+    @property
+    def leave_warning(self) -> Problem | None:
+        """What :meth:`stop_tasks` is waiting for, if anything."""
+        names = self._tasks.stopping if self._tasks else []
+        if not names:
+            return None
+        shown = ", ".join(names[:MAX_NAMED_TASKS])
+        if len(names) > MAX_NAMED_TASKS:
+            shown += f" and {len(names) - MAX_NAMED_TASKS} more"
+        return Problem(
+            text=f"this node leaves the swarm when these tasks have stopped: {shown}",
+            remedy="wait for their stop grace period, or kill their containers",
+        )
+
     async def leave(self) -> None:
-        """Stop tasks, detach everything and leave gossip; cancel ``run`` afterwards."""
+        """Delete tasks, detach everything and leave gossip; cancel ``run`` afterwards."""
         if self._tasks is not None:
             await self._tasks.leave()
         await self._plugins.withdraw()

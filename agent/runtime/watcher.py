@@ -135,12 +135,10 @@ class ContainerWatcher:
         if process := self._tracked.pop(container_id, None):
             process.close()
 
-    async def stays_ended(self, container_id: Callable[[], str], looks: int) -> None:
-        """Wait until several looks in a row have found that a tracked process has ended."""
-        count = 0
-        while count < looks:
-            await self._findings.changed()
-            count = count + 1 if container_id() in self._found_ended else 0
+    async def found_ended(self, container_id: Callable[[], str]) -> None:
+        """Wait for the next look that finds that a tracked process has ended."""
+        await self._findings.changed()
+        await self._findings.until(lambda: container_id() in self._found_ended)
 
     def _schedule_look(self) -> None:
         delay = seconds_to_next_poll(LOOK_INTERVAL)
@@ -148,9 +146,8 @@ class ContainerWatcher:
 
     def _look(self) -> None:
         """Look at the polled processes. While they all run, this wakes no task."""
-        before = self._found_ended
         self._found_ended = {id_ for id_ in self._polled if self._tracked[id_].has_ended()}
-        if before or self._found_ended:
+        if self._found_ended:
             self._findings.notify()
         self._next_look = None
         if self._polled or self._found_ended:

@@ -21,6 +21,8 @@ Start with ``task``, which implements this lifecycle.
 - ``host``: the resources that all image tasks share.
 - ``adoption``: takes over containers from ``swarm migrate`` or an earlier agent.
 - ``outage``: gives up tasks whose engine stops responding.
+- ``holdup``: notices a healthy engine that hangs on one task's container.
+- ``neighbours``, ``start_limiter``: which tasks wait for each other, and how many start at once.
 - ``restart``: keeps a task alive across ``docker restart``.
 - ``image_spec``: builds the engine's container configuration.
 - ``wiring``, ``podman_wiring``: connect the container to its networks.

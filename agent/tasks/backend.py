@@ -195,9 +195,14 @@ class Backend:
 
     def withdraw(self) -> None:
         """Stop announcing the task, and free its host ports for a replacement on this node."""
+        self.withdraw_endpoints()
+        if self._current.running:
+            self._networks.clients.remove_task(self._task().id)
+
+    def withdraw_endpoints(self) -> None:
+        """Stop announcing the endpoints of a process that has ended. A restart gets new ones."""
         if self._current.running:
             self._networks.withdraw(self.attachments())
-            self._networks.clients.remove_task(self._task().id)
 
     async def detach(self) -> None:
         """Remove the task's endpoints. If the networks have not started, this does nothing."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+import enum
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -18,6 +19,10 @@ class ContainerLostError(Exception):
     The container has either been stopped or can no longer be observed. This does not count as a
     failure of the task.
     """
+
+
+class UnreportedExitError(ContainerLostError):
+    """Raised when a command has exited by itself, and its engine has not said how yet."""
 
 
 class ResumeAgainError(Exception):
@@ -41,6 +46,7 @@ class Observed:
         health_output: why the last health check has failed, if the task's status should show it.
         ports: the ports that the runtime publishes on this host.
         stop_signal: as reported by the engine, which knows the default of the image.
+        stop_grace: the stop grace period that the container was created with, if any.
         warnings: the engine's warnings, such as about a limit that it ignores. Only the snapshot
             that follows the container's creation has them.
     """
@@ -56,6 +62,37 @@ class Observed:
     ports: tuple[PortConfig, ...] = ()
     warnings: tuple[str, ...] = ()
     stop_signal: str = ""
+    stop_grace: float | None = None
+
+
+class Progress(enum.Enum):
+    """How far the command of a container has got, as the host shows it."""
+
+    UNSTARTED = enum.auto()
+    """The engine has not finished its start, and may do so at any time."""
+    RUNNING = enum.auto()
+    EXITED = enum.auto()
+    MISSING = enum.auto()
+    """It has been started, and its process was gone before the daemon had seen it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holdup:
+    """A period in which a healthy engine does not say what has become of one container.
+
+    Attributes:
+        cause: a message for users that names the container.
+        seconds: how long ago it was noticed.
+    """
+
+    progress: Progress
+    cause: str
+    seconds: float
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the container's command has ended."""
+        return self.progress in {Progress.EXITED, Progress.MISSING}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,6 +146,9 @@ class TaskContainer(Protocol):
         """Send the command its stop signal, and kill it after ``grace`` seconds.
 
         ``before_signal`` is called at the last moment, after any wait for the engine.
+
+        Raises:
+            ContainerLostError: the engine works, but has not completed the stop in time.
         """
 
     async def stop_directly(
@@ -171,6 +211,9 @@ class TaskContainer(Protocol):
         This runs concurrently with the other methods. A running container outlasts any outage,
         unless ``should_stop`` returns true.
         """
+
+    def holdups(self) -> AsyncGenerator[Holdup | None]:
+        """Yield a holdup repeatedly while it lasts, and None when it is over. This never ends."""
 
     async def disconnect(self) -> None:
         """Release the resources that keep the container's network alive after it has exited."""

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
+from agent.engines.busy import NO_TIMEOUT
 from agent.engines.health import Health
 from agent.engines.host import HostEngine
+from agent.lifecycle.supervision import first_of
 from agent.linux.init_process import NULL_SIGNAL
 from agent.runtime.spec import State
 from agent.tasks.container import (
     ContainerLostError,
+    Holdup,
     Observed,
 )
+from agent.tasks.holdup import HoldupWatch
 from swarm import specs
-from swarm.contract import TASK_LABEL
+from swarm.contract import SHORT_ID, TASK_LABEL
 from swarm.docker.client import EngineError
 from swarm.errors import UnavailableError
 from swarm.model import PortConfig, PortProtocol, PublishMode, Task
@@ -67,7 +71,7 @@ class EngineContainer:
             self.observed = self._leftover if self._pause_id else None
             return self.observed
         try:
-            description = await self._call("GET", "json")
+            description = await self._call("GET", "json", timeout=NO_TIMEOUT)
         except EngineError as error:
             if error.code != NOT_FOUND:
                 raise
@@ -103,6 +107,9 @@ class EngineContainer:
             else:
                 self._id = container["Id"]
 
+    def holdups(self) -> AsyncGenerator[Holdup | None]:
+        return HoldupWatch(self._engine, lambda: self._id).follow()
+
     async def check_exit(self) -> None:
         observed = self.observed
         if self._finished_at and observed is not None and observed.exit_code is not None:
@@ -119,8 +126,7 @@ class EngineContainer:
             await self._engine.up()
             before_signal()
             try:
-                query = {"t": str(seconds)}
-                await self._call("POST", "stop", query=query, timeout=seconds + STOP_TIMEOUT)
+                await self._request_stop(seconds)
                 observed = await self.observe()
                 if observed is None or observed.state is State.CREATED:
                     return
@@ -130,6 +136,18 @@ class EngineContainer:
                 if error.code != NOT_FOUND:
                     raise
                 return
+
+    async def _request_stop(self, grace: int) -> None:
+        """Ask the engine to stop the container, and raise ContainerLostError if that hangs."""
+        before = self._engine.state.value
+        request = self._call("POST", "stop", query={"t": str(grace)}, timeout=NO_TIMEOUT)
+        if await first_of(request, asyncio.sleep(grace + STOP_TIMEOUT)) == 0:
+            return
+        busy = self._engine.busy.get(self._id)
+        is_starting = busy is not None and busy.is_unstarted
+        if self._engine.state.value == before and not is_starting:
+            late = f"the engine has not stopped container {self._id[:SHORT_ID]} in time"
+            raise ContainerLostError(str(busy or late))
 
     async def stop_directly(
         self,
@@ -153,7 +171,8 @@ class EngineContainer:
             return await process.stop(NULL_SIGNAL if is_signalled else stop_signal, grace)
 
     async def _call(self, method: str, action: str, **options: Any) -> Any:
-        return await self._engine.call(method, f"/containers/{self._id}/{action}", **options)
+        with self._engine.busy.watching(self._id):
+            return await self._engine.call(method, f"/containers/{self._id}/{action}", **options)
 
 
 def _observed(description: Mapping[str, Any], health: Health) -> Observed:
@@ -175,6 +194,7 @@ def _observed(description: Mapping[str, Any], health: Health) -> Observed:
         healthy=health.is_healthy,
         unhealthy=health.has_failed,
         stop_signal=str(description["Config"].get("StopSignal") or ""),
+        stop_grace=description["Config"].get("StopTimeout"),
         ports=tuple(_ports(description["NetworkSettings"].get("Ports") or {})),
     )
 

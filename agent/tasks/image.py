@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
 from agent.engines.adapter import Adapter
+from agent.engines.busy import NO_TIMEOUT
 from agent.engines.detect import SOCKETS, EngineVersion
 from agent.engines.health import Health, StartChecks, check_command
 from agent.engines.host import EngineState
@@ -63,7 +64,7 @@ MAX_OUTAGES: Final = 3
 """Maximum number of attempts at a preparation step that engine outages keep interrupting."""
 
 CREATE_TIMEOUT: Final = 300.0
-"""Timeout for creating, starting or removing a container, in seconds.
+"""Timeout for creating or removing a container, in seconds.
 
 A busy engine is slow to copy large images.
 """
@@ -286,7 +287,7 @@ class ImageContainer(EngineContainer):
         await check_offered(self._host.settings, self._task)
         with self._preparing_networks():
             async with self._wiring.starting(self._id, self._spec):
-                await self._call("POST", "start", timeout=CREATE_TIMEOUT)
+                await self._call("POST", "start", timeout=NO_TIMEOUT)
 
     def _preparing_networks(self) -> contextlib.AbstractContextManager[None]:
         wanted = (assigned.network for assigned in overlays(self._task))
@@ -412,11 +413,13 @@ class ImageContainer(EngineContainer):
     async def _next_lines(
         self, batches: AsyncIterator[Sequence[LogLine]], *, patient: bool
     ) -> Sequence[LogLine] | None:
-        """Return the next batch, or None at the end. Fail in an outage, unless ``patient``."""
+        """Return the next batch or None. Fail in a holdup or outage, unless ``patient``."""
         if patient:
             return await anext(batches, None)
         engine = self._engine
-        reading = asyncio.ensure_future(anext(batches, None))
+        reading = asyncio.ensure_future(
+            engine.busy.unless_busy(self._id, lambda: anext(batches, None))
+        )
         if await first_of(reading, engine.state.until(lambda: engine.state.value.problem)) != 0:
             raise UnavailableError(engine.state.value.problem)
         return reading.result()
@@ -462,12 +465,13 @@ class ImageContainer(EngineContainer):
                 await self._find()
         for container_id in filter(None, (self._id, self._pause_id)):
             try:
-                await self._engine.call(
-                    "DELETE",
-                    f"/containers/{container_id}",
-                    query={"force": "1", "v": "1"},
-                    timeout=CREATE_TIMEOUT,
-                )
+                with self._engine.busy.watching(container_id):
+                    await self._engine.call(
+                        "DELETE",
+                        f"/containers/{container_id}",
+                        query={"force": "1", "v": "1"},
+                        timeout=CREATE_TIMEOUT,
+                    )
             except EngineError as error:
                 if error.code != NOT_FOUND:
                     raise

@@ -1,4 +1,4 @@
-"""Decides what happens to a task when its engine stops responding or misses its exit.
+"""Decides what happens to a task when its engine stops responding.
 
 A container serves without its engine, so an outage alone never ends a running task. The node
 reports a long outage, and the managers shut down the tasks that they can replace elsewhere.
@@ -12,14 +12,13 @@ from pathlib import Path
 from typing import Final
 
 from agent.engines.host import HostEngine
-from agent.lifecycle.supervision import first_of
 from agent.runtime.watcher import Condition
 from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.tasks.container import ContainerLostError
 from agent.tasks.host import ImageHost
+from agent.tasks.status import may_finish
 from swarm.model import Task, TaskState
-from swarm.specs import restart_policy_of
 
 MISSED_HEARTBEATS: Final = 3
 """Number of heartbeat periods after which the tasks of an unresponsive engine should move.
@@ -34,9 +33,6 @@ This is longer than a single unanswered health check of the engine.
 """
 
 POLL: Final = 0.25
-
-MAX_LOOKS: Final = 3
-"""Number of polls that must find a process dead before its engine is assumed to have missed it."""
 
 
 def _outage_limit(session: Session) -> float:
@@ -97,6 +93,7 @@ class OutageGuard:
                 is_running = self._watcher.condition(self._container_id) is Condition.RUNNING
                 has_managers = session.phase is SessionPhase.ACTIVE  # A replacement needs them.
                 may_wait = engine.is_starting and self._task.status.state < TaskState.STARTING
+                may_wait = may_wait or (self._has_ended() and self._needs_exit_code())
                 if should_stop() or (has_managers and not is_running and not may_wait):
                     seconds = asyncio.get_running_loop().time() - engine.state.value.since
                     raise ContainerLostError(
@@ -105,27 +102,14 @@ class OutageGuard:
             await self._await_outage()
 
     async def _await_outage(self) -> None:
-        """Wait for an engine outage, watching the container's process meanwhile.
-
-        If the process exits while containerd restarts, Docker shows it as running forever.
-        """
         engine = self._host.engine
-        if not engine.is_up:
-            return
-        outage = engine.state.until(lambda: not engine.is_up)
-        missed_exit = self._watcher.stays_ended(lambda: self._container_id, MAX_LOOKS)
-        if await first_of(outage, missed_exit) == 1:
-            raise ContainerLostError("the container has ended, but its engine has not noticed")
+        await engine.state.until(lambda: not engine.is_up)
 
     def _has_ended(self) -> bool:
         return self._watcher.condition(self._container_id) is Condition.ENDED
 
     def _needs_exit_code(self) -> bool:
         """Return whether to wait for the exit code, to avoid rerunning a command that succeeded."""
-        task = self._task
         engine = self._host.engine
-        may_finish = (
-            task.job_iteration is not None or not restart_policy_of(task.spec).after_success
-        )
         keeps_containers = engine.last is not None and engine.last.keeps_containers
-        return may_finish and (keeps_containers or engine.state.value.is_slow)
+        return may_finish(self._task) and (keeps_containers or engine.state.value.is_slow)

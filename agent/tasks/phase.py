@@ -4,7 +4,7 @@ A task's state is what the managers know. Its phase is what the node is doing ab
 
     FINDING -> PREPARING -> STARTING -> RUNNING -> STOPPING -> CLEANING_UP -> ENDED
        |                       ^           ^                                    ^
-       |-----> RESUMING -------+-----------'                   STRAY -----------'
+       |-----> RESUMING -------+-----------'      STRAY -> AWAITING_ENGINE -----'
        |          v
        `-----> STARTING_OFFLINE | RUNNING_OFFLINE
 """
@@ -41,6 +41,8 @@ class Phase(enum.Enum):
     """Disconnects the container of a command whose end has been reported."""
     STRAY = enum.auto()
     """Stops and disconnects a container whose task has ended for the managers, or is lost."""
+    AWAITING_ENGINE = enum.auto()
+    """Waits for an engine that is held up by the container of a stray whose process has ended."""
     ENDED = enum.auto()
     """Has no command to follow, and waits for the managers to remove the task."""
 
@@ -60,10 +62,13 @@ BLOCKED_BY_STALL: Final = frozenset({Phase.PREPARING, Phase.STARTING_OFFLINE})
 BEFORE_CONNECTION: Final = BLOCKED_BY_STALL | {Phase.FINDING, Phase.RESUMING}
 """The phases in which a stall blocks a task, and those that lead to them."""
 
-HOLDS_NOTHING: Final = frozenset({Phase.PREPARING, Phase.ENDED})
+HOLDS_NOTHING: Final = frozenset({Phase.PREPARING, Phase.AWAITING_ENGINE, Phase.ENDED})
 """The phases in which no command has volumes or host ports that another task has to wait for."""
 
-WINDING_DOWN: Final = frozenset({Phase.STOPPING, Phase.CLEANING_UP, Phase.STRAY, Phase.ENDED})
+STOPPED: Final = frozenset({Phase.CLEANING_UP, Phase.AWAITING_ENGINE, Phase.ENDED})
+"""The phases in which a task's command neither runs nor is going to."""
+
+WINDING_DOWN: Final = STOPPED | {Phase.STOPPING, Phase.STRAY}
 """The phases from which a task never serves again."""
 
 _INTERRUPTIONS: Final = frozenset({Phase.STOPPING, Phase.STRAY})
@@ -79,6 +84,7 @@ _SUCCESSORS: Final[Mapping[Phase, frozenset[Phase]]] = {
     Phase.RUNNING_OFFLINE: _INTERRUPTIONS | {Phase.CLEANING_UP},
     Phase.STOPPING: _INTERRUPTIONS | {Phase.CLEANING_UP},
     Phase.CLEANING_UP: _INTERRUPTIONS | {Phase.ENDED},
-    Phase.STRAY: frozenset({Phase.ENDED}),
+    Phase.STRAY: frozenset({Phase.AWAITING_ENGINE, Phase.ENDED}),
+    Phase.AWAITING_ENGINE: frozenset({Phase.ENDED}),
     Phase.ENDED: _INTERRUPTIONS,  # The container of an unstarted task is deleted in this phase.
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 
 from agent.networks.current import CurrentNetworks
 from agent.runtime.logs import LogLine
@@ -13,7 +13,7 @@ from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import ContainerSpec
 from agent.tasks import endpoints, spec
-from agent.tasks.container import Command, LogOptions, Observed
+from agent.tasks.container import Command, Holdup, LogOptions, Observed
 from swarm.errors import DeadlineError, HostError, NotFoundError
 from swarm.model import Task
 
@@ -119,6 +119,10 @@ class ProcessContainer:
     async def guard(self, should_stop: Callable[[], bool]) -> None:  # noqa: ARG002
         """Wait forever, because the runtime is part of this process and has no outages."""
         await asyncio.get_running_loop().create_future()
+
+    async def holdups(self) -> AsyncGenerator[Holdup | None]:
+        """Wait forever, because no engine stands between this process and the command."""
+        yield await asyncio.get_running_loop().create_future()
 
     async def disconnect(self) -> None:
         """Do nothing, because no helper process holds the network namespace."""

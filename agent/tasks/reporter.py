@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from typing import Final
 
 from agent.networks.attachment import port_config
@@ -12,7 +13,7 @@ from agent.session.service import Session
 from agent.tasks.backend import Backend
 from agent.tasks.container import Observed, TaskContainer
 from agent.tasks.status import MESSAGES, container_status
-from swarm.compat_messages import split_warnings
+from swarm.compat_messages import reason_of, split_warnings
 from swarm.contract import ENGINE_WARNING
 from swarm.model import PortStatus, PublishMode, Task, TaskReason, TaskState, TaskStatus
 from swarm.util.backoff import Backoff
@@ -26,6 +27,7 @@ class Reporter:
 
     Attributes:
         state: the state that was last reported, by this agent or an earlier one.
+        reason: the reason in that report.
         warnings: the engine's warnings about the container.
     """
 
@@ -37,6 +39,9 @@ class Reporter:
         self._container = container
         self._backend = backend
         self.state = task.status.state
+        self.reason = reason_of(task.status)
+        self._known_container = task.status.container
+        self._wait = ""
         self._message, self.warnings = split_warnings(task.status.message)
         self._has_run = self.state is TaskState.RUNNING
         self._healthy_at: int | None = None  # On the monotonic clock, in nanoseconds.
@@ -63,6 +68,12 @@ class Reporter:
                 reported = output
                 self.report(TaskState.STARTING, output)
 
+    def report_wait(self, text: str, *, has_process: bool = False) -> None:
+        """Show in the status what the task is waiting for. An empty text ends that."""
+        if text != self._wait and self.state <= TaskState.RUNNING:
+            self.report(self.state, text, has_process=has_process)
+            self._wait = text
+
     def report(
         self,
         state: TaskState,
@@ -70,6 +81,7 @@ class Reporter:
         *,
         reason: TaskReason = TaskReason.NONE,
         has_container: bool = True,
+        has_process: bool = True,
     ) -> None:
         """Report a state. The default ``reason`` of a failure says whether the command has run."""
         observed = self._container.observed if has_container else None
@@ -77,6 +89,13 @@ class Reporter:
         self._message = MESSAGES.get(state, self._message)
         if state is TaskState.FAILED:
             reason = reason or (TaskReason.RUN_FAILED if self._has_run else TaskReason.START_FAILED)
+        self.reason = reason
+        self._wait = ""
+        container = container_status(observed)
+        if observed is None and has_container:  # The engine has not described it to this agent.
+            container = self._known_container or container
+        if not has_process:
+            container = replace(container, pid=0)
         now = time.time_ns()
         healthy_for = self._healthy_for()
         # Compatibility with 0.9: its managers know the run time only from this field.
@@ -86,7 +105,7 @@ class Reporter:
             state=state,
             message=self._full_message(),
             err=err,
-            container=container_status(observed) if state >= TaskState.STARTING else None,
+            container=container if state >= TaskState.STARTING else None,
             port_status=self._port_status(observed),
             run_time=healthy_for if is_timed else None,
             healthy_at=None if healthy_for is None else now - healthy_for,

@@ -27,7 +27,7 @@ from agent.tasks.stop_signal import StopSignal
 from agent.tasks.task import ServiceTask
 from agent.tasks.timing import TaskTiming
 from agent.watched import Changes
-from swarm.errors import PermissionDeniedError, PreconditionError, SwarmError
+from swarm.errors import PermissionDeniedError, PreconditionError, SwarmError, UnavailableError
 from swarm.model import Task, TaskState, TaskStatus
 from swarm.settings.one_off import origin_of
 
@@ -45,6 +45,12 @@ Listing the containers is most of the work that an idle node causes in the engin
 
 ADOPT_SECONDS: Final = 10.0
 """How long ``service exec`` waits for a newly started agent to receive its assignments."""
+
+INSPECT_SECONDS: Final = 30.0
+"""How long ``service exec`` waits for the first inspection of a container."""
+
+LEAVE_STEP_SECONDS: Final = 30.0
+"""Seconds after which a leaving node stops waiting for its engine to delete another container."""
 
 
 class TaskRunner:
@@ -75,6 +81,7 @@ class TaskRunner:
         self._adopted = Changes()
         self._starts = StartLimiter()
         self._is_leaving = False
+        self._stopping: list[ServiceTask] = []
         self._may_have_strays = False
         self._group = asyncio.TaskGroup()
 
@@ -114,14 +121,60 @@ class TaskRunner:
         elif task is not None and task.spec.attachment is None:
             self._start(task, has_image=task.spec.container is not None)
 
+    @property
+    def stopping(self) -> list[str]:
+        """The names of the tasks that :meth:`stop_all` is waiting for."""
+        return sorted(known.name for known in self._stopping)
+
+    async def stop_all(self) -> None:
+        """Give all tasks their stop signal and grace period, and start no others."""
+
+        async def stop(known: ServiceTask) -> None:
+            self._stopping.append(known)
+            try:
+                await known.stop_for_leave()
+            finally:
+                self._stopping.remove(known)
+
+        await self._end_runs()
+        async with asyncio.TaskGroup() as group:
+            for known in self._tasks.values():
+                group.create_task(stop(known))
+            for found, has_image in await self._existing_tasks():
+                if found.id not in self._tasks:  # No manager has been reached, for example.
+                    task = self._session.task(found.id) or found
+                    self._tasks[task.id] = self._service_task(task, has_image=has_image)
+                    group.create_task(stop(self._tasks[task.id]))
+
     async def leave(self) -> None:
-        """Stop and delete all tasks before this node leaves the cluster."""
+        """Delete the containers of all tasks, killing those that still run.
+
+        A container that the engine does not delete in time is left to it.
+        """
+        await self._end_runs()
+        async with asyncio.TaskGroup() as group:
+            task_ids = {}
+            for task, has_image in await self._existing_tasks():
+                known = self._service_task(task, has_image=has_image)
+                task_ids[group.create_task(known.delete())] = task.id
+            pending = set(task_ids)
+            while pending:
+                done, pending = await asyncio.wait(
+                    pending, timeout=LEAVE_STEP_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                )
+                if not done:
+                    break
+            for deletion in pending:
+                log.warning("task.leftover", task=task_ids[deletion], reason="its deletion hangs")
+                deletion.cancel()
+        remove_others(self._host.settings.run_dir, ())
+
+    async def _end_runs(self) -> None:
         self._is_leaving = True
         for run in self._runs:
             run.cancel()
-        for task, has_image in await self._existing_tasks():
-            await self._service_task(task, has_image=has_image).delete()
-        remove_others(self._host.settings.run_dir, ())
+        if self._runs:
+            await asyncio.wait(self._runs)
 
     def observed(self, task_id: str) -> Observed | None:
         """Return the last observed state of a task's container, or None if it has none."""
@@ -195,9 +248,12 @@ class TaskRunner:
             if known is None or not isinstance(known.container, OneOff):
                 raise PreconditionError("the node has not received the task")
             return await known.container.handshake.start(command)
-        observed = None
-        if known is not None:
-            observed = known.container.observed or await known.container.observe()
+        observed = known and known.container.observed
+        if known is not None and observed is None:
+            try:
+                observed = await asyncio.wait_for(known.container.observe(), INSPECT_SECONDS)
+            except TimeoutError:
+                raise UnavailableError(f"the engine is busy with container {known.name}") from None
         if not known or not observed or observed.state.over:
             raise PreconditionError("the task is not running")
         return await known.container.exec(command)

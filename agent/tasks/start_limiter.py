@@ -13,6 +13,9 @@ Each start copies the engine's mount table, under a lock of the kernel. On a ful
 at once keep the engine from answering until some of them time out.
 """
 
+MAX_STARTS: Final = 32
+"""Ceiling of that number for a whole node. More cores do not make the kernel's lock faster."""
+
 SLOW_START: Final = 10.0
 """Seconds after which a start no longer counts. It may be waiting for a volume, for example."""
 
@@ -21,7 +24,8 @@ class StartLimiter:
     """Lets tasks start in the order of their arrival, at most ``limit`` at a time."""
 
     def __init__(self, limit: int | None = None) -> None:
-        self._free = asyncio.Semaphore(limit or STARTS_PER_CORE * (os.cpu_count() or 1))
+        default = min(STARTS_PER_CORE * (os.cpu_count() or 1), MAX_STARTS)
+        self._free = asyncio.Semaphore(limit or default)
         self._timers: dict[str, asyncio.TimerHandle] = {}  # of the starts that count, by task ID
 
     async def acquire(self, task_id: str) -> None:

@@ -40,6 +40,28 @@ def outcome_of(observed: Observed) -> tuple[TaskState, str]:
     return TaskState.FAILED, observed.message or f"task: non-zero exit ({code})"
 
 
+def unhealthy_error(observed: Observed | None, output: str) -> str:
+    """Return the error of a task that was stopped because of its health check's ``output``."""
+    cause = "dockerexec: unhealthy container"  # Monitoring tools match this text.
+    if observed is not None and observed.exit_code:
+        cause = f"task: non-zero exit ({observed.exit_code}): {cause}"
+    return f"{cause}\n{output}".strip()
+
+
+def may_finish(task: Task) -> bool:
+    """Return whether a task must not run again if it has succeeded."""
+    return task.job_iteration is not None or not restart_policy_of(task.spec).after_success
+
+
+def needs_exit_code(task: Task, state: TaskState) -> bool:
+    """Return whether the managers need the outcome of a task that has exited in a state.
+
+    Without it, they would use no restart attempt, and not notice that a release cannot start.
+    """
+    is_counted = bool(restart_policy_of(task.spec).max_attempts) or state < TaskState.RUNNING
+    return is_counted or may_finish(task)
+
+
 def may_give_up(task: Task) -> bool:
     """Return whether ending an unstarted task loses nothing: it is unwanted, or gets replaced."""
     is_due = task.desired_state is TaskState.RUNNING

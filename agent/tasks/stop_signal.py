@@ -32,7 +32,7 @@ class StopSignal:
     ) -> None:
         self._sent_at = sent_at
         self._record = record
-        self._is_recorded = False
+        self._recorded_at: float | None = None
 
     @classmethod
     def of_task(cls, run_dir: Path, task_id: str) -> StopSignal:
@@ -44,6 +44,11 @@ class StopSignal:
     def was_sent(self) -> bool:
         """Whether an earlier process has sent the signal, so that the exit code is no failure."""
         return self._sent_at is not None
+
+    def resume(self) -> None:
+        """Treat a signal that this daemon has sent like one of an earlier process."""
+        if self._sent_at is None:
+            self._sent_at = self._recorded_at
 
     async def stop(self, container: TaskContainer, grace: float) -> None:
         """Stop a container, or wait for the end of the stop that has begun."""
@@ -65,6 +70,6 @@ class StopSignal:
         return await container.stop_directly(left, is_signalled=True)
 
     def _record_once(self) -> None:
-        if not self._is_recorded:
-            self._is_recorded = True
-            self._record(time.monotonic())
+        if self._recorded_at is None:
+            self._recorded_at = time.monotonic()
+            self._record(self._recorded_at)

@@ -21,27 +21,39 @@ from agent.tasks.backend import Backend
 from agent.tasks.container import (
     ContainerLostError,
     ContainerRestartedError,
+    Holdup,
     Observed,
+    Progress,
     ResumeAgainError,
     TaskContainer,
+    UnreportedExitError,
 )
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import ListeningCheck, listening_versions
+from agent.tasks.names import container_name
+from agent.tasks.neighbours import have_same_service, is_successor, may_share_data, written_sources
 from agent.tasks.phase import (
     BEFORE_CONNECTION,
     BLOCKED_BY_STALL,
     HOLDS_NOTHING,
     OFFLINE,
+    STOPPED,
     WINDING_DOWN,
     Phase,
 )
 from agent.tasks.reporter import Reporter
 from agent.tasks.start_limiter import StartLimiter
-from agent.tasks.status import explain_absence, may_give_up, outcome_of
+from agent.tasks.status import (
+    explain_absence,
+    may_give_up,
+    needs_exit_code,
+    outcome_of,
+    unhealthy_error,
+)
 from agent.tasks.stop_signal import StopSignal
 from agent.tasks.timing import TaskTiming
 from agent.watched import Changes, next_poll
-from swarm.compat_messages import reason_of
+from swarm.contract import SHORT_ID
 from swarm.errors import InvariantError, SwarmError, UnavailableError
 from swarm.model import Task, TaskReason, TaskState
 from swarm.settings.stop_grace import stop_grace_of
@@ -95,8 +107,16 @@ class ServiceTask:
         self._others = others
         self._starts = starts or StartLimiter()
         self._changes = Changes()
+        self._holdup: Holdup | None = None
         self._reporter = Reporter(task, session, container, self._backend)
         self.phase = Phase.STRAY if task.status.state >= TaskState.COMPLETE else Phase.FINDING
+
+    @property
+    def name(self) -> str:
+        """The task's name for users. One that was found in the runtime has only an ID."""
+        if self.task.service_annotations.name:
+            return container_name(self.task)
+        return self.task.id[:SHORT_ID]
 
     def update(self, task: Task | None) -> None:
         """Apply the latest version of the task, which is None if the manager has removed it."""
@@ -135,16 +155,20 @@ class ServiceTask:
         try:
             if self.phase is Phase.FINDING:
                 engine_guard = self.container.guard(lambda: self._should_stop)
-                await first_of(self._live(), engine_guard, self._guard_start())
+                await first_of(
+                    self._live(), engine_guard, self._guard_start(), self._guard_holdups()
+                )
         except ContainerLostError as lost:
             self._enter(Phase.STRAY)
             if self._reporter.state <= TaskState.RUNNING:  # Otherwise, only its clean-up waited.
-                await self._give_up(str(lost))
+                await self._give_up(lost)
         except ResumeAgainError:
             if not self._is_written_off:
                 raise
         if self.is_stray:
-            await self._stop_stray()
+            self._enter(Phase.STRAY)
+        if self.phase in {Phase.STRAY, Phase.AWAITING_ENGINE}:
+            await first_of(self._stop_stray(), self._stop_held_up_stray())
         self._enter(Phase.ENDED)
         await self._changes.until(lambda: self._assignment is None)
         await self.delete()
@@ -228,6 +252,72 @@ class ServiceTask:
             return True
         return self._backend.stage() is Stage.SERVING or self._backend.is_portless
 
+    # -- holdups -------------------------------------------------------------------------------
+
+    async def _guard_holdups(self) -> None:
+        """Show holdups in the status, and raise ContainerLostError if the task need not wait."""
+        async with contextlib.aclosing(self.container.holdups()) as holdups:
+            async for holdup in holdups:
+                self._holdup = holdup
+                if holdup is None:
+                    self._reporter.report_wait("", has_process=True)
+                elif self.phase not in STOPPED:
+                    self._react_to(holdup)
+
+    def _react_to(self, holdup: Holdup) -> None:
+        is_stopping = self._should_stop or self.phase is Phase.STOPPING
+        if holdup.progress is Progress.EXITED:
+            self._backend.withdraw_endpoints()
+        if holdup.seconds >= self._timing.patience:
+            if is_stopping and (not self._may_start_late or self._is_late_start_harmless()):
+                raise ContainerLostError(holdup.cause)
+            if holdup.has_ended and not needs_exit_code(self.task, self._reporter.state):
+                raise UnreportedExitError(holdup.cause)
+        if holdup.has_ended:
+            self._reporter.report_wait(f"waiting for its exit code: {holdup.cause}")
+        elif is_stopping or self._reporter.state is not TaskState.RUNNING:
+            self._reporter.report_wait(holdup.cause, has_process=not self._may_start_late)
+
+    @property
+    def _may_start_late(self) -> bool:
+        """Whether the engine hangs in the container's start, which cannot be cancelled."""
+        return self._holdup is not None and self._holdup.progress is Progress.UNSTARTED
+
+    def _is_late_start_harmless(self) -> bool:
+        """Return whether the command could not write to the volumes of the task's replacement.
+
+        Only a replacement on this node is known here.
+        """
+        is_removed = self._is_written_off or self.task.desired_state is TaskState.REMOVE
+        if is_removed or not written_sources(self.task):
+            return True
+        successors = [other.task for other in self._others() if is_successor(other.task, self.task)]
+        return bool(successors) and not any(may_share_data(new, self.task) for new in successors)
+
+    async def _stop_held_up_stray(self) -> None:
+        """Stop a stray's process whenever its engine is held up, until cancelled."""
+        async with contextlib.aclosing(self.container.holdups()) as holdups:
+            async for holdup in holdups:
+                self._holdup = holdup
+                self._changes.notify()
+                may_run = self.phase is Phase.STRAY and not self._may_start_late
+                if holdup is not None and may_run:
+                    await self._stop_stray_directly()
+
+    async def _stop_stray_directly(self) -> None:
+        if not await self._stop(has_engine=False):
+            self._backend.withdraw()
+            with self._cleaning_up():
+                await self._backend.detach()
+            self._enter(Phase.AWAITING_ENGINE)
+
+    async def _held_up(self) -> None:
+        """Wait for the next holdup."""
+        async with contextlib.aclosing(self.container.holdups()) as holdups:
+            async for holdup in holdups:
+                if holdup is not None:
+                    return
+
     # -- stop ----------------------------------------------------------------------------------
 
     async def _stop(self, *, has_engine: bool = True) -> str:
@@ -251,43 +341,89 @@ class ServiceTask:
                 return refusal
         return refusal or "the container was killed and disconnected, but has not exited yet"
 
-    async def _give_up(self, reason: str) -> None:
+    async def _give_up(self, lost: ContainerLostError) -> None:
         """End a task without its engine, so that it is replaced like one on a node that is down.
 
-        Its exit code is ignored, and no restart attempt is used up.
+        No restart attempt is used up, unless its health check has failed.
         """
+        reason = str(lost)
         log.warning("task.lost", task=self.task.id, reason=reason)
-        if self._should_stop:
+        has_ended = self._holdup is not None and self._holdup.has_ended
+        if self._should_stop and not has_ended:
             with self._cleaning_up():
                 await self._backend.drain(asyncio.get_running_loop().create_future())
         if problem := await self._stop(has_engine=False):
             reason += f"; {problem}"
         self._backend.withdraw()
-        self._reporter.report(TaskState.SHUTDOWN, reason)
+        observed = self.container.observed
+        if self._holdup and observed and observed.unhealthy and not self._should_stop:
+            state, why = TaskState.FAILED, TaskReason.UNHEALTHY
+            reason = unhealthy_error(observed, f"{observed.health_output}\n{reason}".strip())
+        elif isinstance(lost, UnreportedExitError):
+            state, why = TaskState.SHUTDOWN, TaskReason.EXITED_UNATTENDED
+        else:
+            state, why = TaskState.SHUTDOWN, TaskReason.NONE
+        self._reporter.report(state, reason, reason=why, has_process=bool(problem))
         with self._cleaning_up():
             await self._backend.detach()  # its addresses go to other tasks
+        if has_ended and not problem:
+            self._enter(Phase.AWAITING_ENGINE)
 
     async def _stop_stray(self) -> None:
         """Stop the container of a task that was given up, as soon as its runtime responds."""
-        self._enter(Phase.STRAY)
         self._backend.set_stage(Stage.DRAINING)
+        while True:
+            try:
+                await self._stop_found_container()
+                break
+            except ContainerLostError:
+                await self._stop_stray_directly()
+        with self._cleaning_up():
+            await self._disconnect()
+
+    async def _stop_found_container(self) -> None:
+        """Inspect the container, and make sure that it neither runs nor starts."""
         try:
             observed = await self.container.observe(patient=True)
             if observed is not None and observed.state is State.CREATED:
                 await self._delete_container()
             elif observed is not None and not observed.state.over:
                 await self._stop()
+                if self.phase is Phase.AWAITING_ENGINE:  # Its process had ended before this stop.
+                    await self._report_exit_code()
             elif observed is not None:
                 await self._report_exit_code()
         except SwarmError as error:
             log.warning("task.leftover", task=self.task.id, reason=str(error))
             await self._stop()
-        with self._cleaning_up():
-            await self._disconnect()
+
+    async def stop_for_leave(self) -> None:
+        """Drain and stop the task after :meth:`run` was cancelled, with or without its engine."""
+        if self.phase in STOPPED:
+            return
+        self._stop_signal.resume()
+        if self._may_run and not self._stop_signal.was_sent:
+            with self._cleaning_up():
+                await self._backend.drain(asyncio.get_running_loop().create_future())
+        has_stopped = False
+        with contextlib.suppress(ContainerLostError, ResumeAgainError):
+            engine_guard = self.container.guard(lambda: True)
+            has_stopped = (
+                await first_of(self._stop_found_container(), engine_guard, self._held_up()) == 0
+            )
+        problem = "" if has_stopped else await self._stop(has_engine=False)
+        self._backend.withdraw()
+        if self._session.task(self.task.id) is None or self._reporter.state > TaskState.RUNNING:
+            return
+        if has_stopped and self.container.observed and not self._may_run:
+            self._stop_signal.resume()
+            self.report_container()  # It may have finished before it was signalled.
+        else:
+            self._reporter.report(TaskState.SHUTDOWN, problem, has_process=bool(problem))
 
     async def _report_exit_code(self) -> None:
-        """Add the outcome to an exit that a keeper has reported, unless the command was stopped."""
-        is_unattended = reason_of(self.task.status) is TaskReason.EXITED_UNATTENDED
+        """Add the outcome to an exit that was reported without it, unless it was a stop."""
+        is_unattended = self._reporter.reason is TaskReason.EXITED_UNATTENDED
         if is_unattended and not self._stop_signal.was_sent:
             with contextlib.suppress(ContainerLostError):
                 await self.container.check_exit()
@@ -373,8 +509,13 @@ class ServiceTask:
             self._starts.release(self.task.id)
 
     async def _await_turn(self) -> None:
-        await self._starts.acquire(self.task.id)
-        await self._strays_stopped()
+        """Take a place in the start limit, without holding it while waiting for strays."""
+        while True:
+            await self._strays_stopped()
+            await self._starts.acquire(self.task.id)
+            if not self._strays():
+                return
+            self._starts.release(self.task.id)
 
     async def _launch(self) -> None:
         """Connect and start the prepared container, or end the task."""
@@ -447,23 +588,25 @@ class ServiceTask:
 
     def _strays(self) -> list[ServiceTask]:
         """Return the service's replaced tasks on this node that may still run."""
-        name = self.task.service_annotations.name  # the service may have been created again
-        strays = []
-        for other in self._others():
-            # A task that was found in the runtime has only the ID of its service.
-            has_same_id = other.task.service_id == self.task.service_id
-            if other.is_stray and (has_same_id or other.task.service_annotations.name == name):
-                strays.append(other)
-        return strays
+        return [other for other in self._others() if other.blocks(self.task)]
+
+    def blocks(self, task: Task) -> bool:
+        """Return whether this is a stray that another task has to wait for."""
+        if not self.is_stray or not have_same_service(task, self.task):
+            return False
+        return not self._may_start_late or may_share_data(task, self.task)
 
     async def _strays_stopped(self) -> None:
         """Wait for the service's strays, which would use the same volumes and host ports."""
         while strays := self._strays():
-            await strays[0].settled()
+            self._reporter.report_wait(await strays[0].make_way(self.task))
 
-    async def settled(self) -> None:
-        """Wait until the task is not a stray."""
-        await self._changes.until(lambda: not self.is_stray)
+    async def make_way(self, task: Task) -> str:
+        """Wait a while for this stray to stop blocking a task. Return why it still does, or ""."""
+        if await self._changes.until(lambda: not self.blocks(task), self._timing.patience):
+            return ""
+        text = f"waiting for the earlier task {self.name} to stop"
+        return text if self._holdup is None else f"{text}: {self._holdup.cause}"
 
     async def _prepare(self) -> bool:
         """Pull the image and create the container, or reject the task and return False."""
@@ -472,7 +615,8 @@ class ServiceTask:
             self._reporter.report(TaskState.PREPARING)
             if not await self._unless_stopping(self.container.fetch()):
                 return True
-            await self.container.create()
+            if await first_of(self.container.create(), self._guard_creation()) == 1:
+                return True
         except SwarmError as error:
             await self._reject(error)
             return False
@@ -482,6 +626,18 @@ class ServiceTask:
             log.warning("task.engine_warning", task=self.task.id, text=warning)
         self._reporter.report(TaskState.READY)
         return True
+
+    async def _guard_creation(self) -> None:
+        """Report a slow creation, and return once it delays a stop.
+
+        If the engine creates the container after all, it is deleted with its task or as a stray.
+        """
+        await asyncio.sleep(self._timing.patience)
+        self._reporter.report_wait(
+            f"the engine has not created container {self.name} yet,"
+            " probably because of a slow volume or disk"
+        )
+        await self._changes.until(lambda: self._should_stop)
 
     async def _reject(self, error: SwarmError) -> None:
         log.warning("task.rejected", task=self.task.id, reason=str(error))
@@ -580,12 +736,8 @@ class ServiceTask:
             await self._end(TaskState.SHUTDOWN)
         elif unhealthy:
             output = observed.health_output if observed else ""
-            observed = self.container.observed
-            code = observed.exit_code if observed else 0
-            cause = "dockerexec: unhealthy container"  # Monitoring tools match this text.
-            if code:
-                cause = f"task: non-zero exit ({code}): {cause}"
-            await self._end(TaskState.FAILED, f"{cause}\n{output}".strip(), TaskReason.UNHEALTHY)
+            error = unhealthy_error(self.container.observed, output)
+            await self._end(TaskState.FAILED, error, TaskReason.UNHEALTHY)
         else:
             self._enter(Phase.CLEANING_UP)
             self._backend.withdraw()
@@ -610,6 +762,10 @@ class ServiceTask:
 
     @property
     def _grace(self) -> float:
+        observed = self.container.observed
+        is_spec_known = self.task.spec.container is not None
+        if not is_spec_known and observed is not None and observed.stop_grace is not None:
+            return observed.stop_grace
         return stop_grace_of(self.task, self._timing.grace)
 
     async def _disconnect(self) -> None:

@@ -30,6 +30,8 @@ class TaskTiming:
         grace: how long the command has to exit after SIGTERM, unless the service sets a stop grace
             period.
         retry: the pause after a failed attempt to observe a serving task.
+        patience: how long a known holdup may delay a task's replacement. The engine may still be
+            writing a volume's data. Other waits show in a task's status after this time.
     """
 
     listen: float = 3.0
@@ -43,3 +45,4 @@ class TaskTiming:
     drain: float = 10.0
     grace: float = STOP_GRACE
     retry: float = 2.0
+    patience: float = 20.0

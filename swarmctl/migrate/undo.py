@@ -22,6 +22,7 @@ from swarm.identity.certs import CertificateError, verify_chain
 from swarm.identity.keystore import CERT_FILE, ROOT_FILE
 from swarm.model import NodeRole
 from swarm.settings.allowlists import effective_key
+from swarm.timing import LEAVE_CALL_TIMEOUT
 from swarm.util.files import read_texts
 from swarmctl.migrate import (
     adoption,
@@ -353,7 +354,7 @@ def _give_back(host: Host, record: Record, plan: Plan) -> None:
     host.leave_swarm_mode(record)
     if host.is_member(record):
         host.progress.step("Leaving the swarm")
-        host.daemon.local.Leave(local_pb2.LeaveRequest(force=True), timeout=host.enter_timeout)
+        host.daemon.local.Leave(local_pb2.LeaveRequest(force=True), timeout=LEAVE_CALL_TIMEOUT)
     host.progress.step(f"Moving Docker's files back to {host.journal.swarm_dir}")
     host.journal.move_back()
     if plan.redirects_socket:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
+import threading
+from collections.abc import Iterator
 from typing import Any, Final
 
 import click
@@ -12,7 +15,8 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.contract import ENCRYPT_NETWORKS_LABEL
 from swarm.docker.json_enums import LIFECYCLES
-from swarm.errors import PreconditionError
+from swarm.errors import PreconditionError, SwarmError
+from swarm.timing import LEAVE_CALL_TIMEOUT
 from swarm.util.text import first_line
 from swarmctl.cli.admin.settings import (
     LOG_CERT,
@@ -37,6 +41,9 @@ from swarmctl.cli.printing.progress import spinner
 
 JOIN_TIMEOUT: Final = 600
 UNLOCK_TIMEOUT: Final = 60
+
+LEAVE_POLL: Final = 2.0
+"""Seconds between two checks of what a leaving node is waiting for."""
 
 
 _MASK: Final = click.IntRange(0, 29)
@@ -208,9 +215,34 @@ def print_address_notes(node: local_pb2.InfoResponse) -> None:
 @pass_client
 def leave(client: Client, force: bool) -> None:
     """Leave the swarm."""
-    with spinner("Leaving the swarm"):
-        client.local.Leave(local_pb2.LeaveRequest(force=force), timeout=JOIN_TIMEOUT)
+    with spinner("Leaving the swarm"), _printing_warnings(client):
+        client.local.Leave(local_pb2.LeaveRequest(force=force), timeout=LEAVE_CALL_TIMEOUT)
     click.echo("Node left the swarm.")
+
+
+@contextlib.contextmanager
+def _printing_warnings(client: Client) -> Iterator[None]:
+    """Print each of the node's warnings once, while a slow call runs in the block."""
+    is_done = threading.Event()
+
+    def follow() -> None:
+        printed = set()
+        while not is_done.wait(LEAVE_POLL):
+            with contextlib.suppress(SwarmError):  # The call itself reports a daemon that fails.
+                for warning in client.local.Info(
+                    local_pb2.InfoRequest(), timeout=LEAVE_POLL
+                ).warnings:
+                    if warning.text not in printed:
+                        printed.add(warning.text)
+                        print_warning(warning.text)
+
+    follower = threading.Thread(target=follow)
+    follower.start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        follower.join()
 
 
 def manager_address(client: Client) -> str:

@@ -14,6 +14,7 @@ from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import NOT_IN_SWARM, NOT_LOCKED, WRONG_UNLOCK_KEY
 from swarm.docker.convert import fields, to_json
 from swarm.identity.unlock import format_unlock_key
+from swarm.timing import LEAVE_CALL_TIMEOUT
 from swarm.util.backoff import Backoff
 from swarmctl.engineapi.errors import IN_SWARM, RefusedError, require_manager
 from swarmctl.engineapi.request import Call, read_spec, warn_of_other_keys
@@ -135,7 +136,7 @@ async def leave(call: Call) -> Response:
     if (await call.daemon.info()).lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
         raise RefusedError(503, NOT_IN_SWARM)
     request = local_pb2.LeaveRequest(force=call.flag("force"))
-    await _unavailable(call.daemon.local.Leave(request, timeout=JOIN_TIMEOUT))
+    await _unavailable(call.daemon.local.Leave(request, timeout=LEAVE_CALL_TIMEOUT))
     return answer()
 
 

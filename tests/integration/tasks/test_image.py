@@ -28,6 +28,7 @@ from agent.networks.current import CurrentNetworks
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
 from agent.tasks.container import ContainerLostError, LogOptions, TaskContainer
+from agent.tasks.holdup import HoldupWatch
 from agent.tasks.host import ImageHost
 from agent.tasks.image import ImageContainer
 from agent.tasks.outage import OutageGuard
@@ -659,12 +660,14 @@ async def test_a_job_that_ends_while_its_engine_is_slow_waits_for_the_exit_code(
         guard.forget_process()
 
 
-async def test_a_task_is_lost_if_its_engine_misses_the_end_of_its_process(
+async def test_a_task_is_held_up_if_its_engine_misses_the_end_of_its_process(
     engine: FakeEngine, images: ImageHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agent.runtime.watcher.LOOK_INTERVAL", 0.001)
+    monkeypatch.setattr("agent.tasks.holdup.NOTICE_SECONDS", 0.001)
     await images.engine.up()
     guard = OutageGuard(images, task())
+    watch = HoldupWatch(images.engine, str)
     first, restarted = [
         await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE) for _ in range(2)
     ]
@@ -672,10 +675,12 @@ async def test_a_task_is_lost_if_its_engine_misses_the_end_of_its_process(
     await first.communicate(b"\n")
     guard.note_process(Path("/"), restarted.pid, "")
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(guard.run(), 0.1)
+        await asyncio.wait_for(anext(watch.follow()), 0.1)
     await restarted.communicate(b"\n")
-    with pytest.raises(ContainerLostError, match="its engine has not noticed"):
-        await guard.run()
+    async with contextlib.aclosing(watch.follow()) as holdups:
+        holdup = await anext(holdups)
+    assert holdup.has_ended
+    assert "its engine has not noticed" in holdup.cause
     guard.forget_process()
 
 

@@ -41,7 +41,7 @@ async def test_a_running_process_is_not_polled_and_its_exit_is_noticed(monkeypat
     child = await asyncio.create_subprocess_exec("cat", stdin=subprocess.PIPE)
     watcher = ContainerWatcher()
     watcher.track("", Path(f"/proc/{child.pid}"))
-    ended = asyncio.create_task(watcher.stays_ended(lambda: "", 3))
+    ended = asyncio.create_task(watcher.found_ended(lambda: ""))
     with counting_lines() as lines:
         await asyncio.sleep(0.05)
     assert not lines["InitProcess.has_ended"]

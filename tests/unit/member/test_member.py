@@ -98,6 +98,9 @@ class FakeRunningMember:
         self.install: Callable[[Credentials], Any] = install
         self.session = SimpleNamespace(phase=SessionPhase.ACTIVE, urgently=contextlib.nullcontext)
 
+    async def stop_tasks(self) -> None:
+        pass
+
     async def run(self, *_: Any) -> None:
         if self.failures:
             raise HostError(self.failures.pop())
@@ -223,22 +226,24 @@ async def test_a_join_that_takes_too_long_says_which_side_is_slow(
             await admission._wait_until_accepted(member, asyncio.get_running_loop().create_future())
 
 
-async def test_a_caller_that_gives_up_leaves_no_half_member(tmp_path, monkeypatch):
+@pytest.mark.parametrize("step", ["stop_tasks", "withdraw"])
+async def test_a_caller_that_gives_up_leaves_no_half_member(tmp_path, monkeypatch, step):
     begun, may_end = asyncio.Event(), asyncio.Event()
 
-    async def withdraw():
+    async def slow_step():
         begun.set()
         await may_end.wait()
 
     async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
-        monkeypatch.setattr(member._plugins, "withdraw", withdraw)
+        running = await until(lambda: member.running)
+        monkeypatch.setattr(member._plugins if step == "withdraw" else running, step, slow_step)
         monkeypatch.setattr(FakeRunningMember, "leave", lambda _: asyncio.sleep(0), raising=False)
         leaving = asyncio.create_task(member.leave())
         await begun.wait()
         leaving.cancel()
         may_end.set()
         await asyncio.wait({leaving})
-        assert member.lifecycle is Lifecycle.INACTIVE
+        await until(lambda: member.lifecycle is Lifecycle.INACTIVE)
         assert await StateDirectory(tmp_path / "state").load() is None
 
 

@@ -25,7 +25,9 @@ def test_every_phase_is_reached_and_leads_to_the_end():
     assert all(Phase.ENDED in reachable(phase) for phase in Phase)
 
 
-@pytest.mark.parametrize("phase", [phase for phase in Phase if phase is not Phase.STRAY])
+@pytest.mark.parametrize(
+    "phase", [phase for phase in Phase if phase not in {Phase.STRAY, Phase.AWAITING_ENGINE}]
+)
 def test_an_error_or_a_loss_can_end_any_phase(phase):
     assert can_follow(phase, Phase.STOPPING)
     assert can_follow(phase, Phase.STRAY)
