@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 from support.control_plane import (
+    busy_engine,
     daemon_faults,
     disks,
     rules,
@@ -28,7 +29,7 @@ from manager.dispatcher import keepers
 from manager.process.watchdog import Watchdog
 
 _COURSES_OF_0_8 = scenario.COURSES | dict.fromkeys(
-    start_faults.COURSES | service_changes.COURSES, 0
+    start_faults.COURSES | service_changes.COURSES | busy_engine.COURSES, 0
 )
 """The weights with which the seeds of earlier faults draw their course."""
 

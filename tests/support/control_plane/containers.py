@@ -47,7 +47,7 @@ class Container:
         self.started_at = self._clock.now
         self.listens_at = self._clock.now + startup_ms
         if self.task.job_iteration is not None:
-            self._clock.after(300, lambda: self.end(0))
+            self._clock.after(self._engine.job_ms, lambda: self.end(0))
 
     def send_signal(self, number):
         self.is_signalled = True

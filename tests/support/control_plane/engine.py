@@ -41,6 +41,9 @@ class Dockerd:
         driver: the daemon's thread and the driver's handlers, or None while no daemon listens.
         shutdown_ms: how long a command needs to exit after its stop signal.
         slowest_startup_ms: how long a command may need until it listens.
+        job_ms: how long a job's command runs.
+        blocks: for the name of a service and a step, the event that its next container waits for.
+        blocked: the tasks whose containers have met such a block.
     """
 
     def __init__(self, world, host):
@@ -54,7 +57,9 @@ class Dockerd:
         self.containers = {}
         self.networks = {}
         self.driver = None
+        self.blocks, self.blocked = {}, []
         self.shutdown_ms, self.slowest_startup_ms = 300, 0
+        self.job_ms = 300
         self._pids = itertools.count(100)
         self._events = []
         self._subscribers = {}
@@ -96,7 +101,9 @@ class Dockerd:
             case "GET", "containers", "json":
                 return self._list(json.loads(query["filters"]))
             case "POST", "containers", "create":
-                return self._create(body, query["name"])
+                return await self._create(body, query["name"])
+            case "POST", "containers", _, "kill" if query == {"signal": "CONT"}:
+                return None
             case _, "containers", container_id, *action:
                 if container_id not in self.containers:
                     raise EngineError(404, f"No such container: {container_id}")
@@ -145,12 +152,26 @@ class Dockerd:
             {"Id": each.id, "Labels": each.labels, "Names": [f"/{each.name}"], "State": each.status}
             for each in self.containers.values()
             if labels <= each.labels.items() and each.status in filters.get("status", [each.status])
+            if each.id in filters.get("id", [each.id])
         ]
 
-    def _create(self, request, name):
+    async def _pass(self, step, task):
+        """Hang if a step is blocked for a task's service. Only one container is hit."""
+        if release := self.blocks.pop((task.service_annotations.name, step), None):
+            self.world.journal.info("BLOCKED", step=step, task=task.id)
+            self.blocked.append(task)
+            await release.wait()
+
+    async def copy_from(self, container):
+        """Hold a running container's lock, as ``docker cp`` does."""
+        async with container.lock:
+            await self._pass("copy", container.task)
+
+    async def _create(self, request, name):
+        task = self.world.rules.tasks[request["Labels"][TASK_LABEL]]
+        await self._pass("create", task)
         if any(each.name == name for each in self.containers.values()):
             raise EngineError(409, f"the container name {name} is already in use")
-        task = self.world.rules.tasks[request["Labels"][TASK_LABEL]]
         container = Container(self, self.rng.randbytes(32).hex(), task, request)
         container.name = name
         self.containers[container.id] = container
@@ -183,6 +204,7 @@ class Dockerd:
             assert container.status == "created", "the container of a task starts again"
             if container.id not in self.containers or container.networks.keys() - self.networks:
                 raise EngineError(404, "the container or one of its networks is gone")
+            await self._pass("mount", container.task)
             container.sandbox.symlink_to("/proc/self/ns/net")  # it is opened, and never entered
             try:
                 for name in container.networks:
@@ -197,8 +219,9 @@ class Dockerd:
 
     async def _stop(self, container, query):
         for number, seconds in (signal.SIGTERM, int(query["t"])), (signal.SIGKILL, None):
-            if container.status != "running":
-                return
+            async with container.lock:
+                if container.status != "running":
+                    return
             self._log("container", "kill", container.id)
             container.send_signal(number)
             with contextlib.suppress(TimeoutError):
@@ -208,6 +231,7 @@ class Dockerd:
 
     async def _remove(self, container, _):
         async with container.lock:  # a start is completed first
+            await self._pass("remove", container.task)
             container.send_signal(signal.SIGKILL)
         if container.status == "running":
             await container.exit_noticed.wait()
@@ -223,8 +247,11 @@ class Dockerd:
         self.world.after(0, self.thread.spawn, self._handle_exit(container))
 
     async def _handle_exit(self, container):
+        await self._pass("notice", container.task)
         async with container.lock:
+            await self._pass("log", container.task)
             await self._disconnect(container)
+            await self._pass("unmount", container.task)
             container.status = "exited"
         self._log("container", "die", container.id)
         container.exit_noticed.set()

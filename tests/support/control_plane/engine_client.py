@@ -22,7 +22,7 @@ class Client(Engine):
 
     async def call(self, method, path, body=None, *, query=None, timeout=TIMEOUT, **_):  # noqa: ASYNC109
         try:
-            async with asyncio.timeout(timeout or TIMEOUT):
+            async with asyncio.timeout(TIMEOUT if timeout is None else timeout or None):
                 engine = self._engine
                 return await call_in(engine.thread, engine.request, method, path, body, query)
         except TimeoutError as error:

@@ -45,6 +45,10 @@ DETECTION = 30
 """From the exit of a daemon until gossip has told all nodes."""
 UNLISTING = 15
 """From the end of a task on a node that does not gossip until the other nodes avoid it."""
+BUSY_ENGINE = 69
+"""From when an engine hangs on a task's container until its replacement runs, as on Docker."""
+REASON = 35
+"""From then until the status of a task that has to wait names the container."""
 QUIET = 7
 """How long the endpoints are watched once they are right. No announcement is delayed so long."""
 MAX_ELECTIONS = 6
@@ -66,6 +70,9 @@ UNHEALTHY = "an unhealthy task keeps serving"
 RETURNS = "a withdrawn task returns"
 HIDDEN_EXIT = "the exit of a task is not reported"
 STUCK_START = "a replica waits for a kernel that hangs"
+JOB_REPEATED = "a command that has succeeded runs again"
+HELD_UP = "one container holds up another task"
+SILENT_WAIT = "a task waits for its engine without saying so"
 ENDLESS_STOP = "a daemon does not stop"
 
 
@@ -77,6 +84,7 @@ class Rules:
         reachable: the nodes whose hosts stay reachable, whatever happens to their daemons.
         drained, removed: the nodes that the user has drained or removed.
         scaled: the names of the services that the user has scaled.
+        may_start_late: the IDs of tasks whose hanging start may end beside their replacement.
         returns: describes each withdrawn task that has returned.
         tasks: the last version of every task that has existed, by ID.
     """
@@ -86,6 +94,7 @@ class Rules:
         self.excused = set()
         self.reachable = set()
         self.drained, self.removed, self.scaled = set(), set(), set()
+        self.may_start_late = set()
         self.forbids_returns = False
         self.returns = []
         self.tasks = {}
@@ -137,9 +146,15 @@ class Rules:
             for other in agent.serving():
                 is_twin = other.id != task.id and _slot_of(other) == _slot_of(task)
                 is_excused = any(map(self.may_run_twice, (task.node_id, other.node_id)))
+                is_excused = is_excused or task.id in self.may_start_late
                 self._require(
                     is_excused or not is_twin, f"{SERVES_TWICE}: {other.node_id}, {task.node_id}"
                 )
+
+    def starts_of(self, name):
+        """Return all containers of a service that have ever started, the oldest first."""
+        started = self._containers.values()
+        return [each for each in started if each.task.service_annotations.name == name]
 
     def may_run_twice(self, node_id):
         """Return whether a node was removed, or was down while it may have been out of reach."""

@@ -3,7 +3,15 @@
 import random
 from functools import partial
 
-from support.control_plane import daemon_faults, disks, faults, rules, service_changes, start_faults
+from support.control_plane import (
+    busy_engine,
+    daemon_faults,
+    disks,
+    faults,
+    rules,
+    service_changes,
+    start_faults,
+)
 from support.control_plane.rules import NETWORK
 from support.control_plane.world import simulated_world
 from swarm.model import TaskState
@@ -112,7 +120,9 @@ def stopped_daemon(world):
     host.agent.start()
 
 
-_WITH_ONE_MANAGER = daemon_faults.COURSES | start_faults.COURSES | service_changes.COURSES
+_WITH_ONE_MANAGER = (
+    daemon_faults.COURSES | start_faults.COURSES | service_changes.COURSES | busy_engine.COURSES
+)
 COURSES = {
     stopped_daemon: 5,
     one_fault: 24,

@@ -209,21 +209,22 @@ class World:
 
         self.transact(build)
 
-    def create(self, host, name, mode="replicated", replicas=1, *, networks=()):
+    def create(self, host, name, mode="replicated", replicas=1, *, networks=(), **settings):
         """Have a user on a manager's host create a service, and try again until that succeeds."""
-        spec = make_spec(name, mode, replicas)
+        spec = make_spec(name, mode, replicas, **settings)
         attachments = tuple(model.NetworkAttachmentConfig(target=each) for each in networks)
         spec = replace(spec, task=replace(spec.task, networks=attachments))
         Thread(host, "user").spawn(self._create(host, spec))
 
     async def _create(self, host, spec):
         name = spec.annotations.name
+        request_id = f"{name}-{self.clock.now}"  # A removed service may be created again.
         request = control_pb2.CreateServiceRequest(spec=codec.encode(spec))
         async with Dialer(self, host.agent.identity).channel(host.manager.addr) as channel:
             create = control_pb2_grpc.ControlStub(channel).CreateService
             while name not in self.acknowledged:
                 try:
-                    await create(request, metadata=((REQUEST_ID_KEY, name),))
+                    await create(request, metadata=((REQUEST_ID_KEY, request_id),))
                     self.acknowledged.add(name)
                 except AioRpcError as error:
                     self.journal.info("user.refused", service=name, reason=error.details())
