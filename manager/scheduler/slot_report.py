@@ -101,7 +101,10 @@ class SlotReporter:
             return SlotPhase.BLOCKED, absence
         if task.status.state >= TaskState.READY:
             text = "waiting for a task to start, or to pass its health check"
-            if task.status.err:  # This is the output of a failing health check.
+            container = task.status.container
+            if container is None or not container.pid:  # The node says what holds the task up.
+                text = task.status.err or text
+            elif task.status.err:  # This is the output of a failing health check.
                 text = f"waiting for a health check: {task.status.err.splitlines()[-1]}"
             return SlotPhase.STARTING, RolloutWait(WaitCause.HEALTH, text, node_id=task.node_id)
         # While a node downloads an image, the message has its progress.

@@ -29,9 +29,10 @@ def describe_status(task: TaskReport, hostname: str) -> list[str]:
     subject = f"Task {task.id[:12]}"
     if hostname:
         subject += f" on {hostname}"
+    is_held_up = status.err and status.container is not None and not status.container.pid
     if status.state is TaskState.COMPLETE:
         reason = "it exited with status 0; if it is meant to, set deploy.mode to replicated-job"
-    elif status.state is TaskState.STARTING:
+    elif status.state is TaskState.STARTING and not is_held_up:
         reason = f"it has not passed its health check\n{status.err}"
     else:
         reason = status.err or status.message

@@ -27,6 +27,7 @@ class Stale:
         node: the host name of the node that announces it, or else its address.
         reason: why it does not count as running.
         is_backend: it gets new connections; otherwise only its name still resolves.
+        is_exit_unreported: its process has ended, but its task still counts as running.
         users: the host names of the nodes that have it in their tables.
     """
 
@@ -37,6 +38,7 @@ class Stale:
     reason: str = field(compare=False)
     is_backend: bool = field(compare=False)
     is_node_ready: bool = field(compare=False)
+    is_exit_unreported: bool = field(default=False, compare=False)
     users: set[str] = field(compare=False)
 
 
@@ -75,6 +77,7 @@ def find_stale(
                 reason=reason,
                 is_backend=entry.is_backend,
                 is_node_ready=node not in unready,
+                is_exit_unreported=task is not None and task.status.state is TaskState.RUNNING,
                 users=set(),
             )
             found.setdefault(stale, stale).users.add(user)
@@ -151,6 +154,11 @@ def judge_stale(stale: Iterable[Stale], docker_nodes: Collection[str] = ()) -> I
         fix = f"run on {node}: {restart}"
         if not tasks[0].is_node_ready:
             fix = f"make {node} ready again, or run the service on another node"
+        elif tasks[0].is_exit_unreported:
+            fix = (
+                f"the engine of {node} may be busy with that container, because of a blocked log"
+                f" driver or a slow unmount; if this lasts for over a minute, {fix}"
+            )
         elif users := sorted({user for task in tasks for user in task.users} - {node}, key=natural):
             more = " and other nodes" if len(users) > MAX_EXAMPLES else ""
             listed = ", ".join(users[:MAX_EXAMPLES])

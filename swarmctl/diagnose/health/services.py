@@ -49,7 +49,8 @@ def judge_services(facts: ClusterFacts) -> Iterator[Check]:
         else:
             progress = _judge_job(facts, service, service.job_status)
         risks = (*_judge_data(facts, service), *_judge_clients(facts, service))
-        for check in (*waiting, *progress, *risks, *_judge_engine_warnings(facts, service)):
+        exits = _judge_unknown_exits(facts, service)
+        for check in (*waiting, *progress, *exits, *risks, *_judge_engine_warnings(facts, service)):
             yield check.about(service=service.id)
 
 
@@ -108,6 +109,18 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
     elif update and update.state in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}:
         text = f"the rollback of {name} is paused: {update.message}"
         yield warning("services", text, "deploy a version that works", "update-paused")
+
+
+def _judge_unknown_exits(facts: ClusterFacts, service: Service) -> Iterator[Check]:
+    """Report a task that counts as running, although its node only waits for its exit code."""
+    name = service.spec.annotations.name
+    for task in facts.tasks_of(service):
+        status = task.status
+        has_no_process = status.container is not None and not status.container.pid
+        if facts.is_running(task) and task.node_id in facts.ready and status.err and has_no_process:
+            text = f"a task of {name} has exited: {status.err}"
+            yield _see_tasks("services", text, name, "exit-unknown")
+            return
 
 
 def _unknown_hosts(facts: ClusterFacts, service: Service) -> list[str]:

@@ -109,10 +109,16 @@ class Cluster:
 )
 def test_a_wrong_backend_and_its_node_are_named(state, tables, reason):
     (check,) = Cluster(state, tables).check()
+    fix = "run on w1: systemctl restart swarm; if the entries remain, restart the daemon of m1"
+    if state is TaskState.RUNNING:
+        fix = (
+            "the engine of w1 may be busy with that container, because of a blocked log driver or"
+            " a slow unmount; if this lasts for over a minute, run on w1: systemctl restart swarm"
+        )
     assert (check.status, check.text, check.fix) == (
         Status.FAILED,
         f"w1 announces what does not run: web.1.t1 (10.0.1.5) is a backend of web, but {reason}",
-        "run on w1: systemctl restart swarm; if the entries remain, restart the daemon of m1",
+        fix,
     )
 
 

@@ -12,7 +12,7 @@ from manager.scheduler.slot_report import SlotReporter
 from manager.scheduler.updates import Update
 from swarm.api.overswarm.v1 import rollouts_pb2
 from swarm.contract import SCHEDULE_LABEL, SCHEDULER_LABEL, STICKY_LABEL
-from swarm.model import NodeAvailability, TaskState, TaskStatus
+from swarm.model import ContainerStatus, NodeAvailability, TaskState, TaskStatus
 from swarm.reports.rollout import RolloutKind, RolloutPhase, SlotPhase, WaitCause
 from swarm.settings.compose import MAY_FINISH
 from swarm.util.durations import SECOND
@@ -93,9 +93,14 @@ def test_a_wait_for_a_health_check_shows_the_end_of_its_output(world):
     view = world.store.view
     service = view.services.require("web")
     reporter = SlotReporter(view=view, service=service, update=Update(service, 0), now=0)
-    failing = TaskStatus(state=TaskState.STARTING, err="connecting\nrefused")
+    failing = TaskStatus(
+        state=TaskState.STARTING, err="connecting\nrefused", container=ContainerStatus(pid=42)
+    )
     _, wait = reporter.observed(replace(running(world)[0], status=failing))
     assert wait.text == "waiting for a health check: refused"
+    held_up = replace(failing, err="the engine is busy", container=ContainerStatus())
+    _, wait = reporter.observed(replace(running(world)[0], status=held_up))
+    assert wait.text == "the engine is busy"
 
 
 def test_an_update_waits_for_its_delay(world):
