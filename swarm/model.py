@@ -116,6 +116,15 @@ class TaskState(IntEnum):
     ORPHANED = 832
 
 
+class RollbackTarget(IntEnum):
+    """How a service's previous spec relates to its last update. See ``objects.proto``."""
+
+    LAST_UPDATE = 0
+    REPEATED = 1
+    JOINED = 2
+    SUPERSEDED = 3
+
+
 class TaskReason(IntEnum):
     """Why a task has failed, or has exited without a known outcome."""
 
@@ -791,6 +800,7 @@ class Service:
     previous_spec_version: Version | None = None
     job_status: JobStatus | None = None
     last_edit: Edit | None = None
+    rollback_target: RollbackTarget = RollbackTarget.LAST_UPDATE
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

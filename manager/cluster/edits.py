@@ -30,13 +30,18 @@ def edited(tx: Transaction, service: Service, *, stack: str = "") -> Service:
 
 def check_no_conflict(service: Service, seen: int) -> None:
     """Raise SequenceError if a user has edited the service since version ``seen``."""
+    if is_edited_since(service, seen):
+        raise SequenceError
+
+
+def is_edited_since(service: Service, seen: int) -> bool:
+    """Return whether a user has edited the service since version ``seen``, or it never had that."""
     oldest = current = service.meta.version.index
     if service.last_edit is not None:
         oldest = service.last_edit.version.index
     elif service.spec_version is not None:  # last written by Docker or an earlier release
         oldest = service.spec_version.index + 1
-    if not min(oldest, current) <= seen <= current:
-        raise SequenceError
+    return not min(oldest, current) <= seen <= current
 
 
 def continues_deployment(

@@ -19,6 +19,7 @@ from manager.cluster.edits import continues_deployment, edited
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.policy import check_service_policy, is_limited
 from manager.cluster.requirements import use_features
+from manager.cluster.rollback_targets import without_superseded
 from manager.cluster.runtime_spec import files_of, with_file_ids
 from manager.cluster.secrets import check_files_exist
 from manager.cluster.service_addressing import addressing_of
@@ -36,6 +37,7 @@ from swarm.errors import (
 )
 from swarm.model import (
     Network,
+    RollbackTarget,
     Service,
     ServiceSpec,
     Task,
@@ -95,9 +97,8 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
     status = service.update_status
     state = status.state if status else UpdateState.UNKNOWN
     same_tasks = _for_tasks(spec) == _for_tasks(current)
-    if spec == current and service.previous_spec is not None:
-        # Keep the rollback target. Clients expect a new version, and some previous spec.
-        updated = replace(service, spec_version=_next_spec_version(service))
+    if spec == current:
+        updated = _repeated(service, continues=continues)
     else:
         # If an unfinished update fails, the service must roll back to the last working spec.
         joins_update = (
@@ -106,6 +107,8 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
             and UpdateKind.of(service) is UpdateKind.UPDATE
         )
         updated = _with_spec(service, spec, keeps_previous=continues or joins_update)
+        if joins_update and not continues and service.previous_spec is not None:
+            updated = replace(updated, rollback_target=RollbackTarget.JOINED)
     if not (same_tasks and state in ACTIVE):
         status = None
         if has_external_scheduler(tx, updated):
@@ -117,6 +120,18 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
                 state=UpdateState.UPDATING, started_at=tx.now, message="update in progress"
             )
     _store(tx, updated, status)
+
+
+def _repeated(service: Service, *, continues: bool) -> Service:
+    """Return a service after an update with the same spec, which keeps the rollback target."""
+    # Clients expect a new version, and some previous spec.
+    if service.previous_spec is None:
+        service = _with_spec(service, service.spec)
+    else:
+        service = replace(service, spec_version=_next_spec_version(service))
+    if continues or service.rollback_target is RollbackTarget.SUPERSEDED:
+        return service
+    return replace(service, rollback_target=RollbackTarget.REPEATED)
 
 
 def switch_files(tx: Transaction, service: Service, ids: Mapping[str, str], stack: str) -> None:
@@ -139,6 +154,7 @@ def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -
     ``failure`` is why an update is rolled back automatically. Its spec is then forgotten, so that
     no further rollback deploys it again.
     """
+    service = without_superseded(service, for_manual_rollback=not failure)
     if service.previous_spec is None:
         raise PreconditionError(f"service {service.id} does not have a previous spec")
     updated = _with_spec(service, service.previous_spec)
@@ -209,6 +225,7 @@ def _check_change(current: ServiceSpec, spec: ServiceSpec) -> None:
 
 
 def _with_spec(service: Service, spec: ServiceSpec, *, keeps_previous: bool = False) -> Service:
+    service = replace(service, rollback_target=RollbackTarget.LAST_UPDATE)
     if keeps_previous and service.previous_spec is not None:
         # A rollback keeps the new number of replicas.
         previous = replace(service.previous_spec, replicated=spec.replicated)
@@ -261,7 +278,8 @@ def _store(tx: Transaction, service: Service, status: UpdateStatus | None) -> No
         job = schedules.after_update(service.job_status, old, service.spec, tx.now)
         service = replace(service, job_status=job)
         status = schedules.update_status(job, tx.now)
-    tx.update(_with_endpoint(tx, replace(service, update_status=status)))
+    service = without_superseded(replace(service, update_status=status))
+    tx.update(_with_endpoint(tx, service))
 
 
 def remove_service(tx: Transaction, service_id: str, *, at_once: int = SHUTDOWN_AT_ONCE) -> None:

@@ -1,14 +1,16 @@
-"""The RPC that reports how far services are from running their current specs."""
+"""The RPCs that report how far services are from their specs, and that limit their rollbacks."""
 
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final, NamedTuple
 
 import structlog
 
 from manager.clock import Clock
 from manager.cluster.offload import Offloader, is_large
+from manager.cluster.rollback_targets import has_older_target, supersede_target
 from manager.rpc.access import Caller
 from manager.rpc.filters import bounded
 from manager.rpc.requests import StoreClient
@@ -18,6 +20,7 @@ from manager.store import View
 from swarm.api import codec
 from swarm.api.overswarm.v1 import rollouts_pb2 as pb
 from swarm.errors import InvariantError, SwarmError
+from swarm.identity.ids import new_id
 from swarm.util.durations import SECOND
 
 MAX_REPORT_AGE: Final = SECOND
@@ -35,7 +38,7 @@ class _Report(NamedTuple):
 
 
 class Rollouts:
-    """Reports the rollouts of services (``overswarm.v1.Rollouts``)."""
+    """Reports the rollouts of services, and limits their rollbacks (``overswarm.v1.Rollouts``)."""
 
     def __init__(self, client: StoreClient, clock: Clock) -> None:
         self._now = clock.wall
@@ -64,6 +67,17 @@ class Rollouts:
                 response.reports.append(report.message)
             await asyncio.sleep(0)  # a report costs as much as a plan
         return response
+
+    async def SupersedeRollbackTargets(
+        self, request: pb.SupersedeRollbackTargetsRequest, caller: Caller
+    ) -> pb.SupersedeRollbackTargetsResponse:
+        view = await self._client.read()
+        for service_id, seen in bounded(request.versions.items()):
+            # Each service gets its own transaction, because a stack's specs may not fit into one.
+            if has_older_target(view, service_id, seen):
+                build = partial(supersede_target, service_id=service_id, seen=seen)
+                await self._client.transact(caller, build, request_key=new_id())
+        return pb.SupersedeRollbackTargetsResponse()
 
     async def _shared_report(self, service_id: str) -> _Report | None:
         """Return a report that includes all commits so far, or None if the service is gone.

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from manager.cluster.devices import annotations_for_tasks
 from manager.cluster.homes import homes_of, set_homes
 from manager.cluster.placement import PlacementError, Placer
+from manager.cluster.rollback_targets import without_superseded
 from manager.cluster.services import UpdateKind, roll_back_service
 from manager.cluster.tasks import (
     ended_by_itself,
@@ -139,7 +140,7 @@ def write_status(tx: Transaction, service: Service, status: UpdateStatus) -> boo
             status = replace(status, state=UpdateState.PAUSED, message=message)
         else:
             return True
-    tx.update(replace(service, update_status=status))
+    tx.update(without_superseded(replace(service, update_status=status)))
     return True
 
 

@@ -84,18 +84,19 @@ class Deployment:
         create_prerequisites(self._api, self._stack, self._cluster)
         local_image = partial(self._images.local_image, self._compose)
         seed_volumes(self._api, seeds(self._stack, self._cluster), local_image)
-        submitter = Submitter(
+        self._submitter = Submitter(
             api=self._api,
             client=self._client,
             stack=self._stack,
             read_state=self._read_state,
             with_registry_auth=with_registry_auth,
         )
-        Rollout(api=self._api, submitter=submitter, steps=steps).run(timeout)
+        Rollout(api=self._api, submitter=self._submitter, steps=steps).run(timeout)
 
     def clean_up(self, steps: list[Step]) -> None:
-        if self._prune:
-            remove_services(self._api, self._cluster, self._stack.orphans(self._cluster))
+        if self._prune and (orphans := self._stack.orphans(self._cluster)):
+            remove_services(self._api, self._cluster, orphans)
+            self._submitter.limit_rollbacks()
         try:
             cluster = self._read_state()
             remove_first_pins(self._api, steps, cluster)

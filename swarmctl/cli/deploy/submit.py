@@ -11,10 +11,11 @@ from secrets import token_hex
 from swarm.api.docker.swarmkit.control_pb2 import ListServicesRequest
 from swarm.api.docker.swarmkit.objects_pb2 import Service
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
+from swarm.api.overswarm.v1.rollouts_pb2 import SupersedeRollbackTargetsRequest
 from swarm.api.overswarm.v1.slots_pb2 import ReleaseSlotRequest
 from swarm.client import Client
 from swarm.docker.convert import Json, to_json
-from swarm.errors import ConflictError, NotFoundError, PreconditionError
+from swarm.errors import ConflictError, NotFoundError, PreconditionError, UnimplementedError
 from swarm.images.reference import is_swarm_image
 from swarm.model import TaskState
 from swarm.reports.rollout import RolloutPhase, RolloutReport, SlotPhase
@@ -114,6 +115,9 @@ class Submitter:
         """The version of each service's spec before the first attempt to change it."""
         self._releases: dict[str, list[ReleaseSlotRequest]] = {}
         """For each service whose spec has been submitted, the releases that are not confirmed."""
+        self._changed: set[str] = set()
+        """The services for which new settings have been sent."""
+        self._has_limited_rollbacks = False
 
     def submit(self, step: Step) -> bool:
         """Create or update a step's service. Return False if an earlier run must end first."""
@@ -129,7 +133,31 @@ class Submitter:
             with contextlib.suppress(NotFoundError):  # The update may have removed the slot.
                 self.client.slots.ReleaseSlot(pending[0])
             del pending[0]
+        if service.name in self._changed:
+            self.limit_rollbacks()
         return True
+
+    def limit_rollbacks(self) -> None:
+        """Keep a rollback from undoing earlier deployments, now that this one has made a change.
+
+        This includes the services whose turn is yet to come, because the deployment may fail first.
+        """
+        if self._has_limited_rollbacks:
+            return
+        request = SupersedeRollbackTargetsRequest()
+        for name in sorted(self.stack.services.keys() - self._changed):
+            service = self._find(name)
+            if service is not None and service.HasField("previous_spec"):
+                request.versions[service.id] = service.meta.version.index
+        try:
+            if request.versions:
+                self.client.rollouts.SupersedeRollbackTargets(request)
+        except UnimplementedError:  # Compatibility with 0.10 and earlier
+            print_warning(
+                "rolling back a service that this deployment leaves alone would undo an older"
+                " change: upgrade the managers to this release"
+            )
+        self._has_limited_rollbacks = True
 
     def _release_requests(self, service: StackService) -> list[ReleaseSlotRequest]:
         homes = dict(service.released_slots)
@@ -169,6 +197,8 @@ class Submitter:
                 return True
             if _runs_command(report):
                 return False
+        if deployed is None or not self.is_stored(step, deployed.spec):
+            self._changed.add(name)
         self._versions[name] = version
         try:
             self._send(step, deployed)

@@ -22,6 +22,7 @@ from swarmctl.engineapi.specs.checks import add_stack_problems, rule_warnings, t
 from swarmctl.engineapi.specs.compat_images import constrain_for_older_managers
 from swarmctl.engineapi.specs.kept_labels import keep_protection
 from swarmctl.engineapi.specs.names import random_name, unused_name
+from swarmctl.engineapi.specs.rollbacks import note_removal, note_submission, rollback_warnings
 from swarmctl.engineapi.specs.service_specs import drop_default_update, restore_unchanged
 from swarmctl.engineapi.specs.sticky import is_deployment, protect_data
 from swarmctl.engineapi.transport.responses import Response, answer, answer_list
@@ -99,6 +100,7 @@ async def create(call: Call) -> Response:
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
     created = await call.daemon.control.CreateService(request)
+    warnings += await note_submission(call, created.service)
     response: Json = {"ID": created.service.id}
     if warnings:
         response["Warnings"] = warnings
@@ -135,10 +137,6 @@ async def update(call: Call) -> Response:
     rollback = call.query.get("rollback", "")
     if rollback not in {"", "none", "previous"}:
         raise RefusedError(400, f"unrecognized rollback option {rollback}")
-    next_spec = service.previous_spec if rollback == "previous" else spec
-    warnings += unstick_warnings(service.spec, next_spec)
-    replaces_spec = rollback == "previous" or is_deployment(call, spec)
-    warnings += access_warnings(service.spec, next_spec, replaces_spec=replaces_spec)
     request = control_pb2.UpdateServiceRequest(
         service_id=service.id,
         service_version=types_pb2.Version(index=call.object_version()),
@@ -149,7 +147,14 @@ async def update(call: Call) -> Response:
             else control_pb2.UpdateServiceRequest.NONE
         ),
     )
-    await call.daemon.control.UpdateService(request)
+    updated = (await call.daemon.control.UpdateService(request)).service
+    warnings += unstick_warnings(service.spec, updated.spec)
+    replaces_spec = rollback == "previous" or is_deployment(call, spec)
+    warnings += access_warnings(service.spec, updated.spec, replaces_spec=replaces_spec)
+    if rollback == "previous":
+        warnings += rollback_warnings(call, service, updated)
+    else:
+        warnings += await note_submission(call, updated)
     return answer({"Warnings": warnings or None})
 
 
@@ -157,6 +162,7 @@ async def remove(call: Call) -> Response:
     service = await call.daemon.services.find(call.name)
     request = control_pb2.RemoveServiceRequest(service_id=service.id)
     await call.daemon.control.RemoveService(request)
+    note_removal(call, service)
     return answer()
 
 

@@ -21,6 +21,7 @@ from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.submit import Submitter, create_prerequisites
 from swarmctl.cli.deploy.validation import validate
+from swarmctl.cli.services.commands import send_update
 from swarmctl.deploy.model import ClusterState, FileName, Project
 from swarmctl.deploy.plan import Action, plan
 from swarmctl.deploy.translate import complete, translate
@@ -85,9 +86,11 @@ class Site:
         )
         control = SimpleNamespace(ListServices=partial(through, self.client.control.ListServices))
         slots = SimpleNamespace(ReleaseSlot=partial(through, self.client.slots.ReleaseSlot))
+        supersede = partial(through, self.client.rollouts.SupersedeRollbackTargets)
+        rollouts = SimpleNamespace(SupersedeRollbackTargets=supersede)
         submitter = Submitter(
             api=api,
-            client=SimpleNamespace(control=control, slots=slots),
+            client=SimpleNamespace(control=control, slots=slots, rollouts=rollouts),
             stack=stack,
             read_state=self.state,
             with_registry_auth=False,
@@ -113,6 +116,33 @@ async def site(swarm, api):
         site.report = partial(worker.report, session.id)
         yield site
     await session.close()
+
+
+@pytest.mark.parametrize(
+    ("deployments", "restored"),
+    [
+        ("11 21 22", "21"),
+        ("11 12 22 22", "12"),
+        ("11 22 22", "11"),
+        ("11 22 221", "22"),
+    ],
+)
+async def test_rollbacks_undo_the_last_deployment_that_changed_something(
+    site, deployments, restored
+):
+    """Each digit is the version of one service."""
+
+    def deploy_and_roll_back():
+        for versions in deployments.split():
+            pairs = zip(("db", "web", "cache"), versions, strict=False)
+            site.submit({name: {"hostname": version} for name, version in pairs})
+        result = ""
+        for name in ("shop_db", "shop_web"):
+            send_update(site.api, site.api.get(f"/services/{name}"), rollback="previous")
+            result += site.state().services[name].spec.task.container.hostname
+        return result
+
+    assert await asyncio.to_thread(deploy_and_roll_back) == restored
 
 
 def subnets(*texts):

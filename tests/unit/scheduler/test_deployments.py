@@ -8,6 +8,7 @@ from support.managers.scheduling.runs import PERIODS
 
 from manager.cluster.edits import MAX_DEPLOYMENT, check_no_conflict
 from manager.cluster.errors import SequenceError
+from manager.cluster.rollback_targets import supersede_target
 from manager.cluster.runtime_spec import files_of
 from manager.cluster.services import roll_back_service
 from swarm.contract import SCHEDULE_LABEL
@@ -63,6 +64,54 @@ def test_a_rollback_keeps_files_that_were_changed_separately(world, stack, pause
     world.run(pause)
     deploy(world, in_stack(world.spec("web")))
     assert roll_back(world) == [b"2", b"2"]
+
+
+def leave_alone(world, seen=None):
+    """Record a deployment that has changed only other services."""
+    version = seen or web(world).meta.version.index
+    world.call(lambda tx: supersede_target(tx, "web", version))
+
+
+def begin_release(world, **settings):
+    """Return the old and the new spec of an update that takes a while."""
+    deploy(world, world.spec("web"))
+    old = web(world).spec
+    world.update("web", lambda _: world.spec("web", monitor=30, **settings))
+    seconds_until(world, lambda: status(world) == "updating")
+    return old, web(world).spec
+
+
+@pytest.mark.parametrize(("before", "after"), [(60, 1), (1, 60), (1, 1)])
+def test_a_service_that_was_left_alone_keeps_its_spec_in_a_rollback(world, before, after):
+    old, new = begin_release(world)
+    world.run(before)
+    leave_alone(world)
+    world.update("web", lambda spec: spec)
+    world.change_leader()
+    world.run(after)
+    assert web(world).previous_spec == (old if status(world) == "updating" else new)
+    roll_back(world)
+    world.run(60)
+    assert (web(world).spec, len(tasks(world))) == (new, 2)
+
+
+@pytest.mark.parametrize("action", ["rollback", "pause"])
+def test_an_update_that_fails_after_a_later_deployment_can_be_rolled_back(world, action):
+    old, _ = begin_release(world, behaviour="crashes later", action=action)
+    leave_alone(world)
+    seconds_until(world, lambda: status(world) != "updating")
+    if action == "pause":
+        roll_back(world)
+    assert web(world).spec == old
+
+
+def test_a_deployment_does_not_supersede_an_edit_that_it_has_not_seen(world):
+    deploy(world, world.spec("web"))
+    seen = web(world)
+    deploy(world, world.spec("web"))
+    leave_alone(world, seen.meta.version.index)
+    roll_back(world)
+    assert web(world).spec == seen.spec
 
 
 def test_a_service_outside_the_stack_goes_back_one_deployment(world):
