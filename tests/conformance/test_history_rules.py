@@ -269,6 +269,11 @@ def test_a_result_that_only_looks_better_needs_a_rule(history, ours, docker):
 
 
 EXAMPLES = {
+    "A repeated update is rolled back": (
+        then(then(SOUND, Action.UNCHANGED), Action.ROLLBACK),
+        seen([0, 0], "rollback_completed", version=0, names_difference=True),
+        seen([1, 1], "rollback_completed"),
+    ),
     "No node suits a global service": (
         history(mode="global", constraint=NO_NODE),
         seen([], replicas=None, message=WITHOUT_TASK),
@@ -324,12 +329,62 @@ def test_different_faults_add_up():
     assert "4 of 5 runs" in judge_all(SOUND, ours, [seen([1, 1])] * 5).objections[1]
 
 
-@pytest.mark.parametrize(("ours", "docker"), [(1, 0), (3, 0), (4, 1), (5, 2)])
+@pytest.mark.parametrize(("ours", "docker"), [(2, 1), (4, 1), (5, 2)])
 def test_a_small_lead_passes_with_a_doubt(ours, docker):
     sides = ([DOWN] * outages + [HALF] * (5 - outages) for outages in (ours, docker))
     result = judge_all(BROKEN, *sides)
     assert not result.objections
     assert f"in {ours} of 5 runs; on Docker, in {docker} of 5" in result.doubts[1]
+
+
+@pytest.mark.parametrize(
+    ("outages", "runs", "passes", "missing"),
+    [
+        (3, 5, False, 5),
+        (1, 15, False, 5),
+        (verdict.ONE_SIDED, 15, False, 0),
+        (verdict.ONE_SIDED, verdict.MAX_RUNS, False, 0),
+        (verdict.ONE_SIDED - 1, verdict.MAX_RUNS, True, 0),
+    ],
+)
+def test_more_runs_decide_about_a_harm_that_only_we_have(outages, runs, passes, missing):
+    ours, docker = [DOWN] * outages + [HALF] * (runs - outages), [HALF] * runs
+    result = judge_all(BROKEN, ours, docker)
+    assert (not result.objections, bool(result.doubts)) == (passes, passes)
+    sides = runs_of(BROKEN, ours), runs_of(BROKEN, docker)
+    assert verdict.missing_runs(BROKEN, *sides) == (missing, missing)
+
+
+@pytest.mark.parametrize(
+    ("between", "version", "warns", "passes"),
+    [
+        (Action.UNCHANGED, 0, True, True),
+        (Action.UNCHANGED, 0, False, False),
+        (Action.UNCHANGED, 1, False, False),
+        (Action.DEPLOY_OTHER, 1, False, True),
+        (Action.DEPLOY_OTHER, 0, True, False),
+    ],
+)
+def test_only_a_repetition_lets_a_rollback_go_further_than_dockers(between, version, warns, passes):
+    steps = then(then(SOUND, between), Action.ROLLBACK)
+    ours = seen([version] * 2, "rollback_completed", version=version, names_difference=warns)
+    result = judge(steps, ours, seen([1, 1], "rollback_completed"), before=seen([1, 1]))
+    assert list(result.objections) == ([] if passes else [3])
+
+
+@pytest.mark.parametrize(
+    ("action", "ours", "passes"),
+    [
+        ("rollback", seen([0, 0], "rollback_completed", version=0), True),
+        ("rollback", seen([]), False),
+        ("pause", paused([0], message=ONE_OLD), True),
+        ("pause", seen([]), False),
+        ("continue", seen([]), True),
+    ],
+)
+def test_a_late_crash_must_stop_a_release_although_docker_completes_it(action, ours, passes):
+    steps = release(Program.CRASHES_LATE, failure_action=action)
+    assert list(judge(steps, ours, seen([])).objections) == ([] if passes else [1])
 
 
 def test_equal_frequencies_leave_no_doubt():

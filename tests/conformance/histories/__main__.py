@@ -23,10 +23,10 @@ from conformance.histories.options import (
 )
 from conformance.histories.player import play_all
 from conformance.histories.report import describe
-from conformance.histories.verdict import RUNS, judge, missing_runs, summarize
+from conformance.histories.verdict import MAX_RUNS, RUNS, judge, missing_runs, summarize
 
 FOLDER = PROJECT / "build/service-histories"
-ROUNDS = 4
+ROUNDS = 1 + MAX_RUNS // RUNS + 2
 """Rounds of play: the first runs, the repetitions, and substitutes for Docker's unusable runs."""
 
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 from conformance.histories.model import CONSTRAINTS, Action, History, Image, Program, Step, Version
+from swarm.settings.policy import STACK_LABEL
 
 NETWORK, INTERNAL_NETWORK = "front", "back"
 _SCRIPT = """
 echo $VERSION >>/shared/starts
 case $PROGRAM in
   starts_slowly) sleep 4 ;;
+  listens_late) : >/healthy; sleep 6 ;;
+  crashes_late) : >/healthy; sleep 12; httpd; sleep 3; exit 1 ;;
   needs_database) [ -e /shared/database ] || exit 1 ;;
   finishes) sleep 2; echo $VERSION >>/shared/runs; exit ;;
   exits) exit ;;
@@ -39,6 +42,7 @@ def arguments(history: History, step: Step, name: str, shared: Path, port: int) 
         case Action.CREATE:
             options = f"--quiet --no-resolve-image --name {name} {_settings(history, port)}"
             options += " --env TASK={{.Task.ID}}"
+            options += f" --label {STACK_LABEL}={name}"
             options += f" --replicas {step.replicas}" if step.replicas else ""
             options += _version(history, step.version, suffix="")
             mount = f"--mount=type=bind,src={shared},dst=/shared"

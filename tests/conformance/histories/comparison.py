@@ -20,6 +20,8 @@ class Comparison:
     history: History
     our_run: Run
     docker_run: Run
+    is_among_docker: bool = False
+    """Both runs are Docker's, to find out how often it is worse than itself."""
 
     @property
     def step(self) -> Step:
@@ -79,6 +81,17 @@ class Comparison:
             and ours.serving == docker.serving
             and self.reports_old_version
         )
+
+    @property
+    def rolls_back_repetition(self) -> bool:
+        """Whether the step rolls back a release that was sent twice, which Docker cannot undo."""
+        actions = [step.action for step in self.history.steps[: len(self.our_run)]]
+        return actions[-3:] == [Action.RELEASE, Action.UNCHANGED, Action.ROLLBACK]
+
+    @property
+    def releases_late_crash(self) -> bool:
+        """Whether the step's release fails only after Docker has stopped monitoring it."""
+        return self.step.version is not None and self.step.version.program is Program.CRASHES_LATE
 
     @property
     def reports_old_version(self) -> bool:

@@ -12,7 +12,8 @@ from conformance.histories.model import Action
 def gains(case: Comparison) -> set[str]:
     """Return the fields of the observation in which a difference is in our favour."""
     better = set()
-    if _is_closer_to_spec(case, case.ours.serving, case.docker.serving):
+    serves_better = _is_closer_to_spec(case, case.ours.serving, case.docker.serving)
+    if serves_better and not case.rolls_back_repetition:  # Docker then has another spec.
         better.add("serving")
     if _is_closer_to_spec(case, case.ours.runs, case.docker.runs):
         better.add("runs")
@@ -22,7 +23,20 @@ def gains(case: Comparison) -> set[str]:
             better.add("version")
     if _reports_failure_alone(case) or _reports_failed_rollback_alone(case):
         better |= {"state", "command"}
+    if _stops_late_crash_alone(case):
+        better |= {"version", "state", "command"}
     return better
+
+
+def _stops_late_crash_alone(case: Comparison) -> bool:
+    """Return whether only we apply the failure action to a release that crashes once it listens."""
+    if not case.releases_late_crash or case.docker.state != "completed":
+        return False
+    ours, action = case.ours, case.history.settings.failure_action
+    if action == "rollback":
+        is_restored = ours.version == case.before.version and case.is_deployed(ours)
+        return is_restored and ours.state == "rollback_completed"
+    return (action, ours.state, ours.command) == ("pause", "paused", "fails")
 
 
 def _is_closer_to_spec(case: Comparison, ours: list[int], docker: list[int]) -> bool:

@@ -25,7 +25,8 @@ MAX_REPLICAS = 6
 def generate(seed: int) -> History:
     """Return a history that begins and ends with a sound version."""
     generator = _Generator(random.Random(seed))
-    return History(seed, generator.settings, tuple(generator.steps()))
+    steps = tuple(generator.steps())  # An episode may change the settings.
+    return History(seed, generator.settings, steps)
 
 
 def _draw_settings(rng: random.Random) -> Settings:
@@ -66,8 +67,16 @@ class _Generator:
         if self._program is Program.FINISHES:
             steps = self._rng.choice([self._force, self._faulty_job])()
         else:
-            episodes = [self._faulty_release, self._outage, self._interruption, self._routine]
-            steps = self._rng.choices([*episodes, self._drain], [10, 3, 3, 2, 2])[0]()
+            weights = {
+                self._faulty_release: 10,
+                self._outage: 3,
+                self._interruption: 3,
+                self._routine: 2,
+                self._drain: 2,
+                self._late_crash: 2,
+                self._late_rollback: 4,
+            }
+            steps = self._rng.choices(list(weights), list(weights.values()))[0]()
         if replicas and self._is_large():
             replicas = self._rng.choice([3, 4, 5, MAX_REPLICAS, MAX_REPLICAS])
         return [Step(Action.CREATE, first, replicas), *steps, Step(Action.RELEASE, self._sound())]
@@ -104,6 +113,17 @@ class _Generator:
             second_try = Step(Action.RELEASE, self._faulty())
             steps.append(self._rng.choice([*self._changes(), Step(Action.ROLLBACK), second_try]))
         return steps
+
+    def _late_crash(self) -> list[Step]:
+        # Only with these settings does a node wait long for a task to listen.
+        self.settings = replace(self.settings, order="start-first", port="ingress")
+        return [Step(Action.RELEASE, replace(self._sound(), program=Program.CRASHES_LATE))]
+
+    def _late_rollback(self) -> list[Step]:
+        """Return a release and a rollback, with updates between them that change nothing."""
+        same, other = Step(Action.UNCHANGED), Step(Action.DEPLOY_OTHER)
+        between = self._rng.choice([[same], [same], [other], [other, same]])
+        return [Step(Action.RELEASE, self._sound()), *between, Step(Action.ROLLBACK)]
 
     def _outage(self) -> list[Step]:
         image, database = {"image": Image.LATE}, {"program": Program.NEEDS_DATABASE}

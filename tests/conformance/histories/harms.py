@@ -15,6 +15,7 @@ _REPLACING = {Action.CREATE, Action.RELEASE, Action.FORCE, Action.ROLLBACK}
 def harms(case: Comparison) -> list[str]:
     """Return each way in which our result is worse."""
     checks = _of_service(case) | _of_command(case) | (_of_job(case) if case.is_job else {})
+    checks |= _of_promises(case)
     checks["a faulty release reaches more slots"] = _spreads_further(case)
     checks["the program starts too often"] = any(
         _starts_too_often(case, version) for version in case.history.versions
@@ -29,13 +30,28 @@ def _of_service(case: Comparison) -> dict[str, bool]:
     hides_old = len(ours.serving) > new and not case.reports_old_version
     release = case.step.version
     is_undone = release is not None and docker.version == release.number != ours.version
+    # A rollback that does nothing on Docker stops no task there.
+    has_dip = ours.lowest < min(docker.lowest, wanted) and not case.rolls_back_repetition
     return {
         "fewer tasks serve": len(ours.serving) < min(len(docker.serving), wanted),
-        "fewer tasks serve during the step": ours.lowest < min(docker.lowest, wanted),
+        "fewer tasks serve during the step": has_dip,
         "too many tasks serve": len(ours.serving) > max(len(docker.serving), wanted),
         "fewer tasks serve the spec's version": new < min(new_on_docker, wanted),
         "a release that works is rolled back": is_undone and case.is_deployed(docker),
         "the update's message hides an old version": hides_old and ours.serving != docker.serving,
+    }
+
+
+def _of_promises(case: Comparison) -> dict[str, bool]:
+    """Check what the manual promises beyond Docker's results."""
+    if case.is_among_docker:
+        return {}
+    ours = case.ours
+    must_stop = case.releases_late_crash and case.history.settings.failure_action != "continue"
+    keeps_version = ours.version == case.docker.version
+    return {
+        "a release that crashes after it listens goes on": must_stop and ours.state not in STOPPED,
+        "a repeated release is not rolled back": case.rolls_back_repetition and keeps_version,
     }
 
 

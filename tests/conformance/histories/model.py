@@ -11,6 +11,10 @@ class Program(StrEnum):
     WORKS = auto()
     """Keeps running without listening on a port."""
     STARTS_SLOWLY = auto()
+    LISTENS_LATE = auto()
+    """Passes its health check six seconds before it listens."""
+    CRASHES_LATE = auto()
+    """Listens only after Docker's monitoring period, and crashes three seconds later."""
     FINISHES = auto()
     """Succeeds after two seconds."""
     EXITS = auto()
@@ -34,6 +38,8 @@ class Action(StrEnum):
     RELEASE = auto()
     FORCE = auto()
     UNCHANGED = auto()
+    DEPLOY_OTHER = auto()
+    """Deploys the service's stack, and changes only another service of it."""
     SCALE = auto()
     ROLLBACK = auto()
     REPAIR = auto()
@@ -41,7 +47,7 @@ class Action(StrEnum):
     ACTIVATE = auto()
 
 
-LASTING = (Program.SERVES, Program.WORKS, Program.STARTS_SLOWLY)
+LASTING = (Program.SERVES, Program.WORKS, Program.STARTS_SLOWLY, Program.LISTENS_LATE)
 NO_NODE = "node.labels.absent==true"
 CONSTRAINTS = ("node.role==manager", "node.role==worker", NO_NODE)
 
@@ -151,6 +157,8 @@ class Observation:
     message: str = ""
     command: str = ""
     """Whether the command "succeeds", "fails", "hangs" or "is refused". Empty without a command."""
+    names_difference: bool = False
+    """Whether the command has said that its result differs from Docker's."""
     is_settled: bool = True
     seconds: float = 0
     """The duration of the step."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import random
 import subprocess
 import time
 import uuid
@@ -12,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException
 
-from conformance.api import request
+from conformance.api import get, request
 from conformance.histories import commands
 from conformance.histories.archive import Archive
 from conformance.histories.client import Command
@@ -76,6 +77,7 @@ class _Player:
         self._history = history
         self._group = group
         self._name = f"seed{history.seed}-{uuid.uuid4().hex[:6]}"
+        self._services = [self._name]
         self._folder = cluster.folder / self._name
         self._port = cluster.allocate_port()
         self._journal = Journal(self._folder, cluster.exits.times)
@@ -97,7 +99,8 @@ class _Player:
         return run
 
     def _remove(self) -> None:
-        request(self._cluster.api, "DELETE", f"services/{self._name}")
+        for name in self._services:
+            request(self._cluster.api, "DELETE", f"services/{name}")
 
     def _take(self, step: Step) -> Observation:
         if step.action is Action.DRAIN:
@@ -110,6 +113,8 @@ class _Player:
                 self._group.set_worker("drain")
             case Action.ACTIVATE:
                 self._group.set_worker("active")
+            case Action.DEPLOY_OTHER:
+                self._deploy_other()
             case Action.REPAIR:
                 self._cluster.add_image(commands.image_name(Image.LATE, self._name))
                 (self._folder / "database").touch()
@@ -118,6 +123,23 @@ class _Player:
                 with self._command(step) as command:
                     return self._observe(command)
         return self._observe(None)
+
+    def _deploy_other(self) -> None:
+        """Send the service's spec again, and add a service without tasks to its stack."""
+        api = self._cluster.api
+        service = get(api, f"services/{self._name}")
+        spec, version = service["Spec"], service["Version"]["Index"]
+        other = {
+            "Name": f"{self._name}-other",
+            "Labels": spec["Labels"],
+            "TaskTemplate": {"ContainerSpec": spec["TaskTemplate"]["ContainerSpec"]},
+            "Mode": {"Replicated": {"Replicas": 0}},
+        }
+        requests = [(f"{self._name}/update?version={version}", spec), ("create", other)]
+        random.Random(self._history.seed).shuffle(requests)
+        for path, body in requests:
+            request(api, "POST", f"services/{path}", body)
+        self._services.append(other["Name"])
 
     def _begin_update(self, version: Version) -> None:
         with self._command(Step(Action.RELEASE, version)):
@@ -164,6 +186,7 @@ class _Player:
             state=status.state,
             message=status.message,
             command=command.result if command else "",
+            names_difference=command is not None and "Docker Swarm would" in command.output,
             is_settled=is_settled,
             seconds=round(self._journal.seconds(), 1),
             tasks=list(settling.tasks.values()),

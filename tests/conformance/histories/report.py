@@ -22,7 +22,8 @@ def describe(
             results = Counter(_observation(run[index]) for run in side if index < len(run))
             lines += [f"    {name:9} {count}x {text}" for text, count in results.most_common()]
         if index in verdict.objections:
-            lines.append(f"    ! {verdict.objections[index]}")
+            remark = "; more runs must decide" if index in verdict.undecided else ""
+            lines.append(f"    ! {verdict.objections[index]}{remark}")
         if index in verdict.doubts:
             lines.append(f"    ? {verdict.doubts[index]}")
     return "\n".join([*lines, *(f"  rule: {name}" for name in sorted(verdict.rules))])

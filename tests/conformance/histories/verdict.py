@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum, auto
 
 from conformance.histories.comparison import Comparison
 from conformance.histories.gains import gains
@@ -15,6 +16,10 @@ from conformance.histories.rules import RULES
 
 RUNS = 5
 """Runs on each swarm that are needed to put a difference down to chance."""
+MAX_RUNS = 20
+"""``RUNS`` for a harm that has occurred only on our side."""
+ONE_SIDED = 6
+"""Runs with a harm that Docker never has, which chance explains in less than one of 64 cases."""
 MARGIN = 1.75
 """The lead that chance does not explain, in runs, divided by the square root of their number.
 
@@ -33,6 +38,16 @@ class Verdict:
     """What is unacceptable, by the index of the step."""
     doubts: dict[int, str] = field(default_factory=dict)
     """What we did more often than Docker, but within chance, by the index of the step."""
+    undecided: set[int] = field(default_factory=set)
+    """The steps whose objections more runs may put down to chance."""
+
+
+class _Evidence(IntEnum):
+    """What the frequencies of a result show, from the best to the worst."""
+
+    CHANCE = auto()
+    UNDECIDED = auto()
+    FAULT = auto()
 
 
 @dataclass(frozen=True)
@@ -44,6 +59,7 @@ class _Finding:
     our_runs: int
     docker: int
     docker_runs: int
+    is_harm: bool = False
 
     @property
     def lead(self) -> float:
@@ -51,9 +67,17 @@ class _Finding:
         return self.ours / self.our_runs - self.docker / self.docker_runs
 
     @property
-    def is_chance(self) -> bool:
+    def evidence(self) -> _Evidence:
         runs = min(self.our_runs, self.docker_runs)
-        return runs >= RUNS and self.lead < MARGIN / math.sqrt(runs)
+        if runs < RUNS:
+            return _Evidence.UNDECIDED
+        if self.lead >= MARGIN / math.sqrt(runs):
+            return _Evidence.FAULT
+        if not self.is_harm or self.docker:
+            return _Evidence.CHANCE
+        if self.ours * runs >= ONE_SIDED * self.our_runs:
+            return _Evidence.FAULT
+        return _Evidence.UNDECIDED if runs < MAX_RUNS else _Evidence.CHANCE
 
     def __str__(self) -> str:
         return (
@@ -91,6 +115,9 @@ def missing_runs(
     verdict = judge(history, runs[0], usable, runs[1:])
     if not verdict.objections and not verdict.doubts:
         return 0, 0
+    if verdict.undecided and verdict.undecided == verdict.objections.keys():
+        played = min(len(runs), len(usable))
+        wanted = max(wanted, (played // RUNS + 1) * RUNS)
     return max(wanted - len(runs), 0), max(wanted - len(usable), 0)
 
 
@@ -122,22 +149,30 @@ def _judge_step(history: History, ours: list[Run], docker: list[Run], verdict: V
     if unmatched:
         text = "; ".join(sorted(set(unmatched)))
         findings.append(_Finding(text, len(unmatched), len(ours), 0, len(docker)))
-    worst = max(findings, key=lambda finding: finding.lead, default=None)
-    if worst and worst.lead > 0:
-        found = verdict.doubts if worst.is_chance else verdict.objections
-        found[len(ours[0]) - 1] = str(worst)
+    leads = [finding for finding in findings if finding.lead > 0]
+    if not leads:
+        return
+    worst = max(leads, key=lambda finding: (finding.evidence, finding.lead))
+    index = len(ours[0]) - 1
+    found = verdict.doubts if worst.evidence is _Evidence.CHANCE else verdict.objections
+    found[index] = str(worst)
+    if worst.evidence is _Evidence.UNDECIDED:
+        verdict.undecided.add(index)
 
 
 def _harms_by_frequency(history: History, ours: list[Run], docker: list[Run]) -> Iterator[_Finding]:
     """Count the runs of both swarms that are worse than each of Docker's runs in turn."""
 
     def count(runs: list[Run], reference: Run) -> Counter[str]:
-        return Counter(harm for run in runs for harm in harms(Comparison(history, run, reference)))
+        cases = [Comparison(history, run, reference, runs is docker) for run in runs]
+        return Counter(harm for case in cases for harm in harms(case))
 
     for reference in docker:
         on_docker = count(docker, reference)
         for harm, times in count(ours, reference).items():
-            yield _Finding(f"worse: {harm}", times, len(ours), on_docker[harm], len(docker))
+            yield _Finding(
+                f"worse: {harm}", times, len(ours), on_docker[harm], len(docker), is_harm=True
+            )
 
 
 def _judge_pair(case: Comparison) -> tuple[str, set[str]]:
