@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from swarm.settings.stop_grace import STOP_GRACE
+
+PATIENCE: Final = 20.0
+"""Seconds for which a known holdup of the engine may delay a task's replacement."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,4 +49,4 @@ class TaskTiming:
     drain: float = 10.0
     grace: float = STOP_GRACE
     retry: float = 2.0
-    patience: float = 20.0
+    patience: float = PATIENCE
