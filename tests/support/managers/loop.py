@@ -70,6 +70,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             return
         self._turning = True
         before = events._get_running_loop()
+        # Another loop's task may be calling. Since Python 3.14, a thread has one current task.
+        caller = before and asyncio.current_task(before)
+        if caller:
+            asyncio._leave_task(before, caller)
         events._set_running_loop(self)
         try:
             while self._ready:
@@ -78,6 +82,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                     handle._run()
         finally:
             events._set_running_loop(before)
+            if caller:
+                asyncio._enter_task(before, caller)
             self._turning = False
         if self.failures:
             raise self.failures[0]
