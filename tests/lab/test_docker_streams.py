@@ -1,0 +1,283 @@
+"""Each kind of stream through each kind of restart, compared with the engine's own socket."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import signal
+import subprocess
+import time
+
+import pytest
+from support.docker.docker_clients import docker_lab
+from support.lab import releases
+from support.waiting import eventually
+
+from swarm.contract import DOCKER_SOCKET, EXEC_STREAMS_DIRECTORY
+from swarmctl.lab import processes
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(600)]
+
+FUNCTIONS = """
+set -o pipefail
+ready() { : > "$READY"; }
+pause() { ready; flock --shared "$GATE" true; }
+stalled() { dd bs=1 count=1 status=none; pause; cat; }
+flowing() { dd bs=1 count=1 status=none; ready; cat; }
+halves() { seq 400000; pause; seq 400000; }
+"""
+"""Shell functions that report a stream as open, and hold it until the test opens the gate."""
+
+STREAMS = {
+    "dump": ("docker exec box sh -c 'busybox seq 2000000; exit 3' | stalled", 3),
+    "restore": ("halves | docker exec -i box sha256sum", 0),
+    "terminal": ("docker exec -t box cat $(yes /bin/busybox | head) | stalled", 0),
+    "run": ("halves | docker run --rm -i --network none busybox sh -c 'sha256sum; exit 4'", 4),
+    "save": ("docker save busybox | stalled | tar -xO", 0),
+    "copy": ("docker cp $(docker create busybox sh):/bin/busybox - | stalled", 0),
+    "load": (
+        (
+            "docker save busybox | { dd bs=1M count=1 iflag=fullblock status=none; pause; cat; }"
+            " | docker load -q"
+        ),
+        0,
+    ),
+    "build": (
+        (
+            r"printf 'FROM busybox\nRUN busybox seq 500000' | DOCKER_BUILDKIT=0"
+            " docker build --no-cache --network none - | { grep -m1 -x 9; pause; grep -x 500000; }"
+        ),
+        0,
+    ),
+    "logs": ("docker logs -f talker | flowing", 0),
+    "wait": (
+        "curl -sSND- --unix-socket $SOCKET -d '' x/containers/talker/wait | flowing | tail -1",
+        0,
+    ),
+    "stats": ("curl -sSN --unix-socket $SOCKET x/containers/talker/stats | flowing >/dev/null", 0),
+    "events": (
+        (
+            "sed /destroy/q < <(docker events --since $SINCE -f container=talker -f type=container"
+            " | flowing)"
+        ),
+        0,
+    ),
+}
+"""A script for each kind of stream, and its exit status."""
+
+FINITE = ("dump", "restore", "terminal", "run", "save", "copy", "load", "build")
+
+
+class Node:
+    """A manager with an engine, which clients reach in three ways."""
+
+    def __init__(self, hosts, folder):
+        self.lab = hosts.lab
+        self.engine = hosts.engines["m1"]
+        self.folder = folder
+        ours = self.lab.state.run_dir("m1") / DOCKER_SOCKET
+        self.sockets = {
+            "engine": {"DOCKER_HOST": f"unix://{self.engine.socket}", "SOCKET": self.engine.socket},
+            "ours": {"DOCKER_HOST": f"unix://{ours}", "SOCKET": ours},
+            "tls": {
+                "DOCKER_HOST": f"tcp://{self.lab.state.require('m1').address}:{processes.API_PORT}",
+                "DOCKER_TLS_VERIFY": "1",
+                "DOCKER_CERT_PATH": folder / "admin",
+            },
+        }
+
+    def swarm(self, *words):
+        result = self.lab.run("m1", "swarm", *words)
+        assert result.returncode == 0, result.stderr
+
+    def certificate(self, name):
+        path = str(self.folder / name)
+        self.swarm("client-cert", "create", "--docker", "full", "--out", path, name)
+        return path
+
+    def api_processes(self):
+        return processes.find_module(self.lab.state, "m1", "swarmctl.engineapi")
+
+    def emit_event(self):
+        self.engine.docker("update", "--restart", "no", "talker")
+
+    def start(self):
+        if not processes.find_module(self.lab.state, "m1", "agent"):
+            self.lab.start("m1")
+        eventually(lambda: self.lab.run("m1", "docker", "node", "ls").returncode, 0)
+
+    def stop(self):
+        releases.stop(self.lab, "m1")
+        self.emit_event()
+
+    def crash(self):
+        self.lab.kill("m1")
+        self.emit_event()
+
+    def retire(self):
+        processes.send_signal(self.api_processes(), signal.SIGTERM)
+
+    def downgrade(self):
+        release = releases.Release.extract(releases.LAST, self.folder / "release")
+        releases.downgrade(self.lab, "m1", release)
+        self.start()
+
+
+class Clients:
+    """Clients that are in the middle of their streams until :meth:`finish`."""
+
+    def __init__(self, node, folder, stack):
+        self._node = node
+        self._folder = folder
+        self._stack = stack
+        self._since = f"{time.time():.6f}"
+        self._gate = stack.enter_context((folder / "gate").open("w"))
+        fcntl.flock(self._gate, fcntl.LOCK_EX)
+        self.running = {}
+        script = "trap 'echo last; exit 5' TERM; echo first; sleep 900 & wait"
+        stack.callback(node.engine.attempt, "rm", "-f", "talker")
+        node.engine.docker(
+            "run", "-d", "--name", "talker", "--network", "none", "busybox", "sh", "-c", script
+        )
+
+    def _file(self, key, suffix):
+        return self._folder / ".".join((*key, suffix))
+
+    def open(self, socket, kinds, **variables):
+        for kind in kinds:
+            key = socket, kind
+            script, _ = STREAMS[kind]
+            command, env = self._node.lab.argv("m1", ["bash", "-c", FUNCTIONS + script])
+            env |= self._node.sockets[socket] | variables
+            env |= {
+                "READY": self._file(key, "ready"),
+                "GATE": self._gate.name,
+                "SINCE": self._since,
+            }
+            with self._file(key, "out").open("w") as out, self._file(key, "err").open("w") as err:
+                self.running[key] = subprocess.Popen(
+                    command, env=env, stdout=out, stderr=err, start_new_session=True
+                )
+            self._stack.callback(kill_group, self.running[key])
+        eventually(
+            lambda: [key for key in self.running if not self._file(key, "ready").exists()], []
+        )
+
+    def errors(self, socket, kind):
+        return self._file((socket, kind), "err").read_text()
+
+    def ended(self):
+        return {key for key, client in self.running.items() if client.poll() is not None}
+
+    def finish(self):
+        """Let the streams end, and return the exit status and output checksum of each."""
+        self._gate.close()
+        self._node.engine.docker("stop", "-t", "300", "talker")
+        for (_, kind), client in self.running.items():
+            if kind == "logs":  # The removal would race with its last line.
+                client.wait(300)
+        self._node.engine.docker("rm", "talker")
+        eventually(self.ended, set(self.running))
+        return {
+            key: (client.returncode, hashlib.sha256(self._file(key, "out").read_bytes()).digest())
+            for key, client in self.running.items()
+        }
+
+    def assert_intact(self):
+        assert {key: self.errors(*key) for key in self.ended()} == {}
+        results = self.finish()
+        for (socket, kind), result in results.items():
+            _, status = STREAMS[kind]
+            _, checksum = results["engine", kind]
+            assert result == (status, checksum), (socket, kind, self.errors(socket, kind))
+
+
+def kill_group(client):
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(client.pid, signal.SIGKILL)
+    client.wait()
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with docker_lab("streams", "m1") as hosts:
+        hosts.form("m1")
+        node = Node(hosts, tmp_path_factory.mktemp("node"))
+        node.certificate("admin")
+        hosts.docker("m1", "run", "-d", "--name=box", "--network=none", "busybox", "sleep", "9000")
+        yield node
+
+
+@pytest.fixture
+def clients(node, tmp_path):
+    node.start()
+    with contextlib.ExitStack() as stack:
+        yield Clients(node, tmp_path, stack)
+
+
+def test_streams_move_to_each_new_process(node, clients):
+    for socket in ("engine", "ours"):
+        clients.open(socket, ("dump", "restore", "run", "logs", "stats", "events"))
+    for end in (node.stop, node.crash):
+        before = set(node.api_processes())
+        end()
+        node.start()
+        eventually(node.api_processes, before.isdisjoint)
+    clients.assert_intact()
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("before", "during"),
+    [
+        ("", "stop start"),
+        ("", "crash start"),
+        ("", "stop"),
+        ("", "crash"),
+        ("stop", "start"),
+        ("", "retire start"),
+        ("", "downgrade stop start"),
+    ],
+)
+def test_every_stream_survives(node, clients, before, during):
+    for step in before.split():
+        getattr(node, step)()
+    for socket in ("engine", "ours"):
+        clients.open(socket, STREAMS)
+    if not before and during.endswith("start"):  # Remote access needs the daemon.
+        clients.open("tls", FINITE)
+    for step in during.split():
+        getattr(node, step)()
+    clients.assert_intact()
+    node.start()
+    eventually(lambda: len(node.api_processes()), 1)
+
+
+def test_no_command_succeeds_if_the_api_process_is_killed(node, clients):
+    clients.open("ours", ("terminal", "restore", "logs"))
+    clients.open("tls", ("dump",))
+    processes.send_signal(node.api_processes(), signal.SIGKILL)
+    assert all(status for status, _ in clients.finish().values())
+    assert "may be incomplete" in clients.errors("ours", "terminal")
+
+
+def test_a_retired_process_ends_remote_logs_and_still_checks_certificates(node, clients):
+    clients.open("tls", ("logs", "events", "restore"))
+    records = node.lab.state.run_dir("m1") / EXEC_STREAMS_DIRECTORY
+    others = set(records.iterdir())
+    clients.open("tls", ("terminal",), DOCKER_CERT_PATH=node.certificate("laptop"))
+    (record,) = set(records.iterdir()) - others
+    before = set(node.api_processes())
+    node.retire()
+    eventually(clients.ended, {("tls", "logs"), ("tls", "events")})
+    assert "unexpected EOF" in clients.errors("tls", "events")
+
+    node.swarm("client-cert", "revoke", "laptop")
+    curl = ("curl", "--unix-socket", str(node.sockets["ours"]["SOCKET"]))
+    inspect = (*curl, f"x/exec/{record.name}/json")
+    eventually(lambda: node.lab.run("m1", *inspect).stdout, lambda text: "be incomplete" in text)
+    failed = {kind for (_, kind), (status, _) in clients.finish().items() if status}
+    assert failed == {"logs", "terminal"}
+    eventually(node.api_processes, before.isdisjoint)
