@@ -9,6 +9,7 @@ finds a problem in it:
 - ``application`` checks the rows and the dumps of the example stack, whose client keeps writing.
 - ``etcd`` does the same for the keys of the example etcd cluster.
 - ``connections`` keeps connections open, which must survive.
+- ``streams`` does the same with an exec and an event stream on each Docker socket.
 - ``leftovers`` and ``resources`` examine the hosts after everything has been removed.
 
 An operation, a fault or a check is one function and one entry in the table at the end of its

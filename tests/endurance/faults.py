@@ -47,6 +47,7 @@ class Kind:
         on_manager: it needs a manager.
         on_leader: it needs the leader.
         kills: it ends a process of ours.
+        cuts_streams: it may end the engine, containerd or the API process.
         stops_tasks: tasks on its hosts may be replaced.
         moves_tasks: its hosts may be marked as down, but keep their sticky and global tasks.
         freezes: the balancers of its hosts do not learn of replaced tasks.
@@ -62,6 +63,7 @@ class Kind:
     on_manager: bool = False
     on_leader: bool = False
     kills: bool = False
+    cuts_streams: bool = False
     stops_tasks: bool = False
     moves_tasks: bool = False
     freezes: bool = False
@@ -222,10 +224,10 @@ FAULTS = {
     "tasks-exit-in-crash": Kind(
         partial(exit_tasks_unseen, signal.SIGKILL), kills=True, stops_tasks=True
     ),
-    "kill-daemons": Kind(_crash, kills=True, stops_tasks=True),
+    "kill-daemons": Kind(_crash, kills=True, stops_tasks=True, cuts_streams=True),
     "kill-manager": Kind(partial(kill, "manager"), instant=True, on_manager=True, kills=True),
     "kill-front": Kind(partial(kill, "front"), instant=True, on_manager=True, kills=True),
-    "kill-api": Kind(partial(kill, "api"), instant=True, kills=True),
+    "kill-api": Kind(partial(kill, "api"), instant=True, kills=True, cuts_streams=True),
     "kill-keeper": Kind(partial(kill, "keeper"), instant=True),
     "pause-agent": Kind(partial(pause, "agent"), stops_tasks=True),
     "pause-manager": Kind(partial(pause, "manager"), on_manager=True),
@@ -238,11 +240,15 @@ FAULTS = {
     "hang-leader-disk": Kind(_hanging_disk, on_leader=True),
     "hang-manager-disk": Kind(_hanging_disk, on_manager=True),
     "hang-agent-disk": Kind(partial(delay_syncs, "agent", stalls.HANG_SECONDS)),
-    "restart-engine": Kind(partial(stop_engine, signal.SIGTERM), stops_tasks=True),
-    "kill-engine": Kind(partial(stop_engine, signal.SIGKILL), stops_tasks=True),
+    "restart-engine": Kind(
+        partial(stop_engine, signal.SIGTERM), stops_tasks=True, cuts_streams=True
+    ),
+    "kill-engine": Kind(partial(stop_engine, signal.SIGKILL), stops_tasks=True, cuts_streams=True),
     "pause-engine": Kind(pause_engine, stops_tasks=True),
-    "kill-containerd": Kind(partial(kill, "containerd"), instant=True, stops_tasks=True),
-    "pause-containerd": Kind(partial(pause, "containerd"), stops_tasks=True),
+    "kill-containerd": Kind(
+        partial(kill, "containerd"), instant=True, stops_tasks=True, cuts_streams=True
+    ),
+    "pause-containerd": Kind(partial(pause, "containerd"), stops_tasks=True, cuts_streams=True),
     "isolate": Kind(isolate, stops_tasks=True, partitions=True),
     "cut": Kind(cut, hosts=2, stops_tasks=True, partitions=True),
     "cut-one-way": Kind(cut_one_way, hosts=2, stops_tasks=True, partitions=True),
@@ -256,8 +262,12 @@ FAULTS = {
     "slow-registry": Kind(lambda bed: bed.site.stack.registry.slow(), hosts=0),
     "refusing-registry": Kind(lambda bed: bed.site.stack.registry.refusing(), hosts=0),
     "absent-registry": Kind(lambda bed: bed.site.stack.registry.absent(), hosts=0),
-    "engine-stopped": Kind(partial(stop_engine, signal.SIGTERM), stops_tasks=True, outage="engine"),
-    "engine-crashed": Kind(partial(stop_engine, signal.SIGKILL), stops_tasks=True, outage="engine"),
+    "engine-stopped": Kind(
+        partial(stop_engine, signal.SIGTERM), stops_tasks=True, outage="engine", cuts_streams=True
+    ),
+    "engine-crashed": Kind(
+        partial(stop_engine, signal.SIGKILL), stops_tasks=True, outage="engine", cuts_streams=True
+    ),
     "engine-hangs": Kind(pause_engine, stops_tasks=True, outage="engine"),
     "host-lost": Kind(isolate, stops_tasks=True, partitions=True, outage="host"),
 }

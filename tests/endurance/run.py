@@ -29,6 +29,7 @@ from endurance.partial_faults import NoFailoverError
 from endurance.plan import PlannedFault, PlannedOperation, Planner, Round
 from endurance.resources import Resources
 from endurance.snapshot import Container, Outage, Snapshot
+from endurance.streams import Streams
 from endurance.testbed import COMMAND_SECONDS, Testbed
 from endurance.workload import Command, docker
 from swarm.errors import DeadlineError, SwarmError
@@ -117,6 +118,7 @@ class Run:
         self._rounds += 1
         self._journal.heading(f"Round {self._rounds}")
         with (
+            self._streaming(plan, before),
             self._bed.site.client.writing(*application.entrances(self._bed, before)) as requests,
             self._etcd.client.writing(*self._etcd.entrances(before)) as writes,
         ):
@@ -145,6 +147,20 @@ class Run:
             self._journal.count("connections survived a round", route.kind)
         self._journal.step("all checks pass")
         return after
+
+    @contextmanager
+    def _streaming(self, plan: Round, now: Snapshot) -> Iterator[None]:
+        """Keep streams open on the active hosts while the block runs, and then check them."""
+        with ExitStack() as stack:
+            hosts = [Streams(self._bed, host, plan, stack) for host in now.active]
+            self._settle([streams.unopened for streams in hosts])
+            yield
+            for streams in hosts:
+                streams.finish()
+            self._settle([streams.losses for streams in hosts])
+            for streams in hosts:
+                for outcome in streams.outcomes:
+                    self._journal.count("streams", outcome)
 
     def _disturb(self, plan: Round, before: Snapshot) -> list[PlannedOperation]:
         """Run operations and faults side by side, and return the operations that have failed."""
