@@ -37,10 +37,11 @@ STREAMS = {
     "run": ("halves | docker run --rm -i --network none busybox sh -c 'sha256sum; exit 4'", 4),
     "save": ("docker save busybox | stalled | tar -xO", 0),
     "copy": ("docker cp $(docker create busybox sh):/bin/busybox - | stalled", 0),
-    "load": (
+    "upload": (
         (
-            "docker save busybox | { dd bs=1M count=1 iflag=fullblock status=none; pause; cat; }"
-            " | docker load -q"
+            "id=$(docker create busybox sh); tar -cC /bin busybox"
+            " | { dd bs=1M count=1 iflag=fullblock status=none; pause; cat; }"
+            " | docker cp - $id:/ && docker cp $id:/busybox - | tar -xO"
         ),
         0,
     ),
@@ -67,7 +68,7 @@ STREAMS = {
 }
 """A script for each kind of stream, and its exit status."""
 
-FINITE = ("dump", "restore", "terminal", "run", "save", "copy", "load", "build")
+FINITE = ("dump", "restore", "terminal", "run", "save", "copy", "upload", "build")
 
 
 class Node:
@@ -255,6 +256,30 @@ def test_every_stream_survives(node, clients, before, during):
     eventually(lambda: len(node.api_processes()), 1)
 
 
+@pytest.mark.release
+def test_each_swarm_event_is_shown_once(node):
+    node.start()
+    since = f"--since={time.time():.6f}"
+    follow = ("docker", "events", since, "-ftype=config", "--format={{.Actor.Attributes.name}}")
+    command, env = node.lab.argv("m1", follow)
+    with contextlib.ExitStack() as stack:
+        client = stack.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.PIPE))
+        stack.callback(client.kill)
+
+        def assert_shown(name):
+            node.lab.run(
+                "m1", "docker", "config", "create", name, "-", stdin="a"
+            ).check_returncode()
+            assert client.stdout.readline().decode() == f"{name}\n"
+
+        assert_shown("first")
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            node.lab.kill("m1", number=number)
+            eventually(lambda: processes.find_module(node.lab.state, "m1", "agent"), [])
+            node.start()
+            assert_shown(number.name)
+
+
 def test_no_command_succeeds_if_the_api_process_is_killed(node, clients):
     clients.open("ours", ("terminal", "restore", "logs"))
     clients.open("tls", ("dump",))
@@ -263,6 +288,7 @@ def test_no_command_succeeds_if_the_api_process_is_killed(node, clients):
     assert "may be incomplete" in clients.errors("ours", "terminal")
 
 
+@pytest.mark.release
 def test_a_retired_process_ends_remote_logs_and_still_checks_certificates(node, clients):
     clients.open("tls", ("logs", "events", "restore"))
     records = node.lab.state.run_dir("m1") / EXEC_STREAMS_DIRECTORY
