@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarm.errors import HostError, InvalidArgumentError
+from swarm.linux import ipv6
 from swarm.util.files import private_directory as private_directory  # noqa: PLC0414  # was public here
 from swarm.util.ip import MAX_CONTROL_PACKET
 
@@ -112,6 +113,8 @@ def _listen_tcp(host: str, port: int) -> socket.socket:
         if listener is not None:
             listener.close()
         reason = os.strerror(error.errno).lower() if error.errno else str(error)
+        if error.errno == errno.EAFNOSUPPORT and not ipv6.kernel_has_ipv6():
+            reason = f"{ipv6.DISABLED}; use an IPv4 address, or {ipv6.REMEDY}"
         raise HostError(f"cannot listen on {join_address(host, port)}: {reason}") from error
     return listener
 
