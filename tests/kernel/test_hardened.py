@@ -30,6 +30,8 @@ CREATE = "service create --detach --no-resolve-image --stop-grace-period 1s"
 SERVE_SECRETS = "httpd -f -p 8000 -h /run/secrets"
 FETCH = "busybox timeout 10 busybox wget -qO-"
 ADDRESS = "192.0.2.1"
+ENGINE = "unix:///run/engine.sock"
+"""Docker's socket. A migration would need systemd to redirect the default one."""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -104,7 +106,6 @@ def check_diagnostics(lab, bundle):
         with lab.client(host) as client:
             assert client.info().fast_path == "on"
     doctor = lab.run("m1", "swarm", "doctor", "--bundle", str(bundle))
-    show(doctor.stdout)
     assert doctor.returncode == 0, doctor.stdout + doctor.stderr
     assert SETTING in doctor.stdout
     with tarfile.open(bundle) as archive:
@@ -145,7 +146,7 @@ def start_docker_swarm(directory):
         ip link add eth0 up type veth peer name peer
         ip link set peer up
         ip address add {ADDRESS}/24 dev eth0
-        setsid dockerd --config-file /var/lib/daemon.json > /run/out/dockerd.log 2>&1 &
+        setsid dockerd -H {ENGINE} --config-file /var/lib/daemon.json > /run/out/dockerd.log 2>&1 &
     """)
     eventually(lambda: attempt("docker version").returncode, 0, seconds=30)
     run(f"""
@@ -169,14 +170,15 @@ def await_port(port):
     show(f"port {port} answers")
 
 
-def test_a_hardened_docker_swarm_migrates(tmp_path):
+def test_a_hardened_docker_swarm_migrates(monkeypatch, tmp_path):
+    monkeypatch.setenv("DOCKER_HOST", ENGINE)
     start_docker_swarm(tmp_path)
     publish_secret("docker", 8001)
     await_port(8001)
 
-    run("setsid swarm daemon > /run/out/daemon.log 2>&1 &")
+    run(f"setsid swarm daemon --engine {ENGINE} > /run/out/daemon.log 2>&1 &")
     eventually(Path("/run/swarm/swarm.sock").exists, True, seconds=30)
-    show(run("swarm migrate --timeout 600"))
+    run("swarm migrate --timeout 120")
     await_port(8001)
     publish_secret("docker -H unix:///run/swarm/docker.sock", 8002)
     await_port(8002)
