@@ -48,7 +48,10 @@ class Redirect:
     def apply(self) -> None:
         """Redirect the default socket path if it leads to the engine. Failures are only logged."""
         try:
-            if not os.path.lexists(self._usual) or self._is_applied():
+            if self._is_applied():
+                self._copy_group(self._usual)
+                return
+            if not os.path.lexists(self._usual):
                 return
             if stat.S_ISDIR(self._usual.lstat().st_mode):
                 return  # the engine cannot have started
@@ -60,6 +63,7 @@ class Redirect:
             staged.replace(self.engine)
             staged.unlink(missing_ok=True)  # The rename keeps it if both names are one file.
             staged.symlink_to(self._target)
+            self._copy_group(staged)
             staged.replace(self._usual)
         except OSError as error:
             if str(error) != self._problem:
@@ -108,6 +112,11 @@ class Redirect:
             log.warning("docker_socket.not_restored", reason=str(error))
         else:
             log.info("docker_socket.restored", path=str(self._usual))
+
+    def _copy_group(self, link: Path) -> None:
+        """Give a link its socket's group, which scripts read with ``stat`` for ``--group-add``."""
+        with contextlib.suppress(FileNotFoundError):
+            os.lchown(link, -1, link.stat().st_gid)
 
     def _is_applied(self) -> bool:
         """Return whether the default socket path is a symbolic link to our socket."""

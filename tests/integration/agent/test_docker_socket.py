@@ -163,6 +163,16 @@ def test_the_engines_path_is_redirected_and_given_back(tmp_path: Path) -> None:
     assert sorted(each.name for each in tmp_path.iterdir()) == ["docker.sock", "swarm"]
 
 
+def test_the_link_has_the_group_of_its_socket(tmp_path: Path) -> None:
+    usual, ours = tmp_path / "docker.sock", tmp_path / "ours.sock"
+    groups = (1, 2) if os.geteuid() == 0 else (os.getgid(), *os.getgroups())
+    with listener(ours), listener(usual):
+        for group in groups:  # first a new link, and then one that an earlier daemon has left
+            os.chown(ours, -1, group)
+            Redirect(usual, ours).apply()
+            assert (usual.is_symlink(), usual.lstat().st_gid) == (True, group)
+
+
 async def test_each_new_socket_is_redirected_even_in_a_new_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
