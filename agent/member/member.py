@@ -583,14 +583,17 @@ class Member:
             raise PreconditionError(NOT_LOCKED)
         unlock_key = parse_unlock_key(key)
         manager.unlock(format_unlock_key(unlock_key))
+        self.membership.failure = ""  # The credentials were locked too.
+        self.membership.is_unlocking = True
         try:
             await manager.ready(MANAGER_TIMEOUT)
         except HostError as error:
             if manager.locked:
                 raise PreconditionError(WRONG_UNLOCK_KEY) from error
             raise
+        finally:
+            self.membership.is_unlocking = False
         self.membership.unlock_key = unlock_key
-        self.membership.failure = ""
         self.membership.retry.set()
         self.expect_session()
         log.info("member.unlocked", node=info.node_id)
@@ -650,6 +653,8 @@ class Member:
         )
         if unlock_key:
             manager.unlock(format_unlock_key(unlock_key))
+        self.membership.failure = ""  # The credentials were locked too.
+        self.membership.is_unlocking = True
         self._manager_task = self._group.create_task(self._keep_managing(manager))
         return manager
 
@@ -719,7 +724,8 @@ class Member:
         def failed(error: SwarmError) -> None:
             if accepted is not None and not accepted.done():
                 accepted.set_exception(error)
-            if not self.membership.retry.is_set():  # Otherwise, it was unlocked in the meantime.
+            # An attempt that began before an unlock was complete has failed for lack of the key.
+            if not self.membership.is_unlocking and not self.membership.retry.is_set():
                 self.membership.failure = str(error)
             self.changes.notify()
 

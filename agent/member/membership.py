@@ -27,6 +27,8 @@ class Membership:
     """Why the session, networks and gossip have ended, until they run again."""
     retry: asyncio.Event = field(default_factory=asyncio.Event)
     """Ends the pause after a failure."""
+    is_unlocking: bool = False
+    """Whether the manager is starting with a key that the user has entered."""
     unlock_key: bytes = field(default=b"", repr=False)
     """The key that the user has entered, until it has been used to read the credentials."""
     credentials: Credentials | None = field(default=None, repr=False)

@@ -13,6 +13,7 @@ import signal
 import socket
 import ssl
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 
 from agent.member.member import FIRST_SESSION_TIMEOUT
 from support.lab.cluster import Cluster
@@ -231,7 +232,13 @@ class Memberships:
     def unlock(self, key=""):
         host = self.locked.pop()
         began = time.monotonic()
-        self.must(host, "POST /swarm/unlock", {"UnlockKey": key or self.unlock_key})
+        body = {"UnlockKey": key or self.unlock_key}
+        with ThreadPoolExecutor() as pool:
+            unlocking = pool.submit(self.must, host, "POST /swarm/unlock", body)
+            while wait([unlocking], timeout=0.1).not_done:
+                node = self.must(host, "GET /info?swarm=1&local=1")["Swarm"]
+                assert node["LocalNodeState"] != "error", node["Error"]
+        unlocking.result()
         self._await_first_answer(host, began)
 
     def _await_first_answer(self, host, began):
