@@ -53,6 +53,8 @@ class Feature(StrEnum):
     """Support for the labels in :mod:`swarm.settings.compose`."""
     ONE_OFF = "one-off"
     """Support for the tasks of ``swarm service run`` and, as a manager, for removing them."""
+    LOW_VNIS = "low-vnis"
+    """Support, as a manager, for storing networks with VNIs below 4096."""
 
 
 SUPPORTED: Final = ",".join(sorted(set(Feature) - {Feature.STOP_LEASE}))

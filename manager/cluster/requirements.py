@@ -76,6 +76,7 @@ _PER_TASK: Final = frozenset(
         Feature.OUTBOUND_NAMES,
         Feature.BOOLEANS,
         Feature.BRIDGED_NETWORKS,
+        Feature.LOW_VNIS,
     }
 )
 """Features that are required only on managers.
@@ -87,6 +88,7 @@ _FORMATS: Final = {
     Feature.SCHEDULING: log_format.SCHEDULING_FORMAT,
     Feature.CLIENT_LISTS: log_format.ALLOWLISTS_FORMAT,
     Feature.PORT_RANGES: log_format.PORT_RANGES_FORMAT,
+    Feature.LOW_VNIS: log_format.LOW_VNIS_FORMAT,
 }
 
 

@@ -16,8 +16,8 @@ from manager.cluster.network_options import routed_prefixes, with_options
 from manager.cluster.network_spec import check_subnets, is_any_subnet, is_local
 from manager.cluster.removed_networks import check_released
 from manager.store import (
+    FIRST_AUTOMATIC_VNI,
     MAX_VNI,
-    MIN_VNI,
     Subnet,
     Transaction,
     View,
@@ -256,12 +256,12 @@ def next_vnis(view: View, count: int) -> tuple[int, ...]:
     """Return the next ``count`` free VNIs, starting after the most recently allocated one."""
     vnis: list[int] = []
     vni = view.last_vni
-    for _ in range(MAX_VNI - MIN_VNI + 1):
+    for _ in range(MAX_VNI - FIRST_AUTOMATIC_VNI + 1):
         if len(vnis) == count:
             break
-        vni = vni + 1 if MIN_VNI <= vni < MAX_VNI else MIN_VNI
+        vni = vni + 1 if FIRST_AUTOMATIC_VNI <= vni < MAX_VNI else FIRST_AUTOMATIC_VNI
         if view.holder(("vni", vni)) is None:
             vnis.append(vni)
     if len(vnis) < count:
-        raise ExhaustedError(f"no VNI in {MIN_VNI}-{MAX_VNI} is free; remove networks")
+        raise ExhaustedError(f"no VNI in {FIRST_AUTOMATIC_VNI}-{MAX_VNI} is free; remove networks")
     return tuple(vnis)

@@ -1,4 +1,4 @@
-"""Compatibility with 0.6 and earlier: handles the calls of their nodes."""
+"""Compatibility with 0.10 and earlier: handles the calls of their nodes."""
 
 from __future__ import annotations
 
@@ -16,6 +16,10 @@ def check_can_read_log(view: View, version: str) -> None:
         ("0.4", view.log_format >= log_format.PORT_RANGES_FORMAT),
         ("0.5", view.log_format >= log_format.LEASES_FORMAT),
         ("0.6", view.log_format >= log_format.LEASES_FORMAT),
+        ("0.7", view.log_format >= log_format.LOW_VNIS_FORMAT),
+        ("0.8", view.log_format >= log_format.LOW_VNIS_FORMAT),
+        ("0.9", view.log_format >= log_format.LOW_VNIS_FORMAT),
+        ("0.10", view.log_format >= log_format.LOW_VNIS_FORMAT),
     ):
         if is_too_old and version.startswith(f"{release}."):
             raise PreconditionError(

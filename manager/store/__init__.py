@@ -29,7 +29,7 @@ move to another log, and ``recovery`` the one after a loss of history.
 """
 
 from manager.store.addresses import Address, AddressPool, Subnet, parse_address, parse_subnet
-from manager.store.claims import MIN_VNI, holds_addresses, vnis_of
+from manager.store.claims import FIRST_AUTOMATIC_VNI, has_low_vni, holds_addresses, vnis_of
 from manager.store.limits import TooLargeError
 from manager.store.log_format import MAX_CHANGES, StoreAction
 from manager.store.machine import RepeatedError
@@ -42,9 +42,9 @@ from manager.store.watch import Change, Commit, Watch
 from swarm.contract import MAX_VNI
 
 __all__ = [
+    "FIRST_AUTOMATIC_VNI",
     "MAX_CHANGES",
     "MAX_VNI",
-    "MIN_VNI",
     "Address",
     "AddressPool",
     "Change",
@@ -62,6 +62,7 @@ __all__ = [
     "View",
     "Watch",
     "begin_new_history",
+    "has_low_vni",
     "holds_addresses",
     "name_of",
     "parse_address",

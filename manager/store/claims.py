@@ -31,7 +31,9 @@ from swarm.model import (
     TaskState,
 )
 
-MIN_VNI = 4096
+MIN_VNI = 2
+"""Lowest VNI that a user can choose. Nodes answer path probes on VNI 1."""
+FIRST_AUTOMATIC_VNI = 4096
 MAX_VNIS = 256
 """Maximum number of VNIs per network."""
 
@@ -103,6 +105,11 @@ def holds_addresses(task: Task) -> bool:
     Source: SwarmKit counts tasks with state <= RUNNING as users of a network.
     """
     return task.status.state <= TaskState.RUNNING
+
+
+def has_low_vni(driver: Driver | None) -> bool:
+    """Return whether a driver's options have a VNI that managers before 0.11 refuse."""
+    return any(vni < FIRST_AUTOMATIC_VNI for vni in vnis_of(driver))
 
 
 def vnis_of(driver: Driver | None) -> tuple[int, ...]:

@@ -101,6 +101,9 @@ PORT_RANGES_FORMAT: Final = 4
 LEASES_FORMAT: Final = 5
 """The log format number for swarms in which a scheduler has acquired a lease (since 0.7)."""
 
+LOW_VNIS_FORMAT: Final = 6
+"""The log format number for swarms that have had a VNI below 4096 (since 0.11)."""
+
 NetworkOf: TypeAlias = Callable[[str], Network | None]
 """A function that looks up a stored network by its ID."""
 
@@ -272,7 +275,7 @@ def check_format(number: int) -> None:
 
     The manager must then stop. If it skipped unreadable entries, its state would diverge.
     """
-    if number > LEASES_FORMAT:
+    if number > LOW_VNIS_FORMAT:
         raise InvariantError(
             f"a newer release has written the managers' log (format {number}), which Overswarm "
             f"{version()} cannot read: install the other managers' release on this node"

@@ -152,9 +152,9 @@ BAD: list[tuple[NetworkSpec, type[SwarmError], str]] = [
         "driver options",
     ),
     (
-        replace(named("w"), driver_config=Driver(name="overlay", options={VXLANS: "12"})),
+        replace(named("w"), driver_config=Driver(name="overlay", options={VXLANS: "1"})),
         InvalidArgumentError,
-        "VNI 12",
+        "VNI 1 is not",
     ),
     (
         replace(named("w"), driver_config=Driver(name="overlay", options={VXLANS: "16777216"})),

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from manager.store import RepeatedError, Store, StoreObject, TableId, machine
 from manager.store.log_format import (
-    LEASES_FORMAT,
+    LOW_VNIS_FORMAT,
     MAX_BATCH_TRANSACTIONS,
     MAX_CHANGES,
     MAX_ENTRY_BYTES,
@@ -190,7 +190,7 @@ TCP80 = PortConfig(published_port=80, target_port=8080)
             ConflictError,
             "cluster with name",
         ),
-        (net("x", vnis="4095"), InvalidArgumentError, "VNI 4095"),
+        (net("x", vnis="1"), InvalidArgumentError, "VNI 1 "),
         (net("x", vnis="4100,4100"), InvalidArgumentError, "twice"),
         (net("x", vnis="nine"), InvalidArgumentError, "decimal"),
         (net("x", subnet="10.9.0.1/24"), InvalidArgumentError, "invalid CIDR"),
@@ -375,10 +375,10 @@ def test_what_a_newer_release_has_written_stops_the_manager() -> None:
     """Otherwise its state would differ from that of the managers that can read it."""
     target = StoreMachine()
     with pytest.raises(InvariantError, match="install the other managers' release"):
-        target.apply(1, store_pb2.StoreEntry(format=LEASES_FORMAT + 1).SerializeToString())
+        target.apply(1, store_pb2.StoreEntry(format=LOW_VNIS_FORMAT + 1).SerializeToString())
     with pytest.raises(InvariantError, match="install the other managers' release"):
         StoreMachine.from_snapshot(
-            1, store_pb2.StoreSnapshot(format=LEASES_FORMAT + 1).SerializeToString()
+            1, store_pb2.StoreSnapshot(format=LOW_VNIS_FORMAT + 1).SerializeToString()
         )
 
 
