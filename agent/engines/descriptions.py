@@ -10,6 +10,11 @@ import structlog
 
 from agent.networks.attachment import MAX_ALIASES, MAX_LINKS, MAX_NAME
 from swarm.contract import SHORT_ID
+from swarm.docker.containers import (
+    EndpointJson,
+    InspectedContainer,
+    endpoints_of,
+)
 from swarm.settings.policy import OUTBOUND
 
 log = structlog.get_logger(component="engines")
@@ -48,7 +53,7 @@ class Container:
         }
 
 
-def read_container(container: Any) -> Container:
+def read_container(container: InspectedContainer) -> Container:
     """Parse the engine's description of a container."""
     name = str(container["Name"]).removeprefix("/")
     container_id = str(container["Id"])
@@ -56,7 +61,7 @@ def read_container(container: Any) -> Container:
     priorities = {}
     links = {}
     link_aliases: set[str] = set()
-    for endpoint in container["NetworkSettings"]["Networks"].values():
+    for endpoint in endpoints_of(container).values():
         endpoint_id = str(endpoint["EndpointID"])
         aliases[endpoint_id] = _read_aliases(name, container_id, endpoint)
         priorities[endpoint_id] = int(endpoint.get("GwPriority") or 0)
@@ -73,7 +78,7 @@ def read_container(container: Any) -> Container:
     )
 
 
-def _read_aliases(name: str, container_id: str, endpoint: Any) -> tuple[str, ...]:
+def _read_aliases(name: str, container_id: str, endpoint: EndpointJson) -> tuple[str, ...]:
     # Older engines list the short ID as an alias, newer ones keep all names in DNSNames.
     names = dict.fromkeys([*(endpoint.get("Aliases") or ()), *(endpoint.get("DNSNames") or ())])
     known = {name, container_id[:SHORT_ID]}

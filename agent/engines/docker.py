@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import structlog
 
@@ -29,6 +29,11 @@ from swarm.contract import TASK_LABEL
 from swarm.docker import process, reloads
 from swarm.docker.address_pools import Pool
 from swarm.docker.client import Engine, EngineError
+from swarm.docker.containers import (
+    InspectedContainer,
+    ListedContainer,
+    endpoints_of,
+)
 from swarm.errors import HostError, SwarmError, UnavailableError
 from swarm.model import Driver, IPAMOptions, Network, NodeDescription
 from swarm.reports.problems import Problem
@@ -329,11 +334,11 @@ class Docker(Adapter):
         """Return the names of a container's networks, without waiting for it to start."""
 
         def read(listing: Any) -> list[str]:
-            return list(listing[0]["NetworkSettings"]["Networks"]) if listing else []
+            return list(endpoints_of(listing[0])) if listing else []
 
         return await self._get("/containers/json", read, filters={"id": [container_id]})
 
-    async def find_container(self, container_id: str) -> Any:
+    async def find_container(self, container_id: str) -> InspectedContainer | None:
         """Inspect a container. Return None if it has been removed, or is damaged.
 
         Raises:
@@ -341,7 +346,7 @@ class Docker(Adapter):
         """
         try:
             return await self.busy.unless_busy(
-                container_id, partial(self.inspect, container_id, dict)
+                container_id, partial(self.inspect, container_id, _read_inspected)
             )
         except EngineError:
             return None
@@ -355,10 +360,10 @@ class Docker(Adapter):
             log.warning("container.file.unreadable", container=container_id, reason=str(error))
             return None
 
-    async def standalone_containers(self, states: Iterable[str]) -> list[Any]:
+    async def standalone_containers(self, states: Iterable[str]) -> list[ListedContainer]:
         """List the containers that are in one of the states, and belong to no task."""
 
-        def read(listing: Any) -> list[Any]:
+        def read(listing: Any) -> list[ListedContainer]:
             return [entry for entry in listing if TASK_LABEL not in (entry["Labels"] or ())]
 
         return await self._get("/containers/json", read, filters={"status": list(states)})
@@ -522,5 +527,9 @@ def _read_network(network: Any) -> EngineNetwork:
     )
 
 
-def _read_listed(container: Any, name: str) -> Container:
+def _read_inspected(container: Any) -> InspectedContainer:
+    return cast("InspectedContainer", dict(container))
+
+
+def _read_listed(container: ListedContainer, name: str) -> Container:
     return Container(id=str(container["Id"]), name=name, labels=dict(container["Labels"] or {}))

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
@@ -28,6 +28,12 @@ from agent.networks.attachment import names_of_task
 from agent.session.service import Session
 from swarm.contract import SHORT_ID, TASK_LABEL
 from swarm.docker.client import EngineError
+from swarm.docker.containers import (
+    EndpointJson,
+    InspectedContainer,
+    endpoints_of,
+    sandbox_of,
+)
 from swarm.errors import SwarmError
 from swarm.linux.netns import netns_exists
 from swarm.linux.peers import below
@@ -150,12 +156,11 @@ class LanContainers:
                 await asyncio.sleep(RETRY)
         await self._set(container_id, endpoints)
 
-    def _read_endpoints(self, description: Any) -> list[Attachment]:
+    def _read_endpoints(self, description: InspectedContainer) -> list[Attachment]:
         container = read_container(description)
-        settings = description["NetworkSettings"]
-        sandbox = below(self._docker.root, settings["SandboxKey"])
+        sandbox = below(self._docker.root, sandbox_of(description))
         attachments = []
-        for endpoint in settings["Networks"].values():
+        for endpoint in endpoints_of(description).values():
             lan = self._by_copy.get(endpoint["NetworkID"])
             endpoint_id = endpoint["EndpointID"]
             if lan is None or not endpoint_id or not description["State"]["Running"]:
@@ -172,7 +177,9 @@ class LanContainers:
             attachments.append(attachment)
         return attachments
 
-    def _as_task(self, attachment: Attachment, task_id: str, description: Any) -> Attachment:
+    def _as_task(
+        self, attachment: Attachment, task_id: str, description: InspectedContainer
+    ) -> Attachment:
         """Return an endpoint with the names of its task's service, and the task's stage."""
         task = self._session.task(task_id)
         service = ServiceConfig()
@@ -230,7 +237,8 @@ def _awaited(lan: Network, container_id: str, sandbox: Path) -> Attachment:
     )
 
 
-def _addresses(endpoint: Any) -> tuple[str, ...]:
+def _addresses(endpoint: EndpointJson) -> tuple[str, ...]:
     """Return an endpoint's addresses in CIDR form, IPv4 first."""
-    fields = (("IPAddress", "IPPrefixLen"), ("GlobalIPv6Address", "GlobalIPv6PrefixLen"))
-    return tuple(f"{endpoint[ip]}/{endpoint[length]}" for ip, length in fields if endpoint.get(ip))
+    ipv4 = endpoint.get("IPAddress"), endpoint.get("IPPrefixLen")
+    ipv6 = endpoint.get("GlobalIPv6Address"), endpoint.get("GlobalIPv6PrefixLen")
+    return tuple(f"{address}/{length}" for address, length in (ipv4, ipv6) if address)

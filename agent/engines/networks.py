@@ -20,6 +20,9 @@ from agent.networks.network import is_overlay, overlay_network
 from agent.watched import Watched, wait_for
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.client import EngineError
+from swarm.docker.containers import (
+    endpoints_of,
+)
 from swarm.docker.network_copies import copy_name, original_name
 from swarm.errors import ConflictError, HostError, SwarmError
 from swarm.model import Annotations, Network, NetworkAttachment, NetworkSpec
@@ -318,7 +321,7 @@ class EngineNetworks:
         by_name = {network.spec.annotations.name: network for network in attachable.values()}
         taken = {copy.name for copy in known}
         for container in await self._docker.standalone_containers(stale_endpoints.NOT_RUNNING):
-            for name in container["NetworkSettings"]["Networks"] or ():
+            for name in endpoints_of(container):
                 # A container's network mode cannot change, so its additional copy must return.
                 original = original_name(name)
                 if name not in taken and name != original and original in by_name:

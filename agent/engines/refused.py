@@ -27,6 +27,12 @@ from agent.networks import NetworksGate
 from agent.watched import wait_for
 from swarm.contract import BLANK_OPTION
 from swarm.docker.client import EngineError
+from swarm.docker.containers import (
+    EndpointJson,
+    InspectedContainer,
+    endpoints_of,
+    sandbox_of,
+)
 from swarm.errors import SwarmError
 
 UNDO_DELAY: Final = 2.0
@@ -58,7 +64,7 @@ class RefusedConnections:
         self._blanks = BlankEndpoints()
         self._refused_ids: deque[str] = deque(maxlen=_REMEMBERED_ENDPOINTS)
         self._skipped: set[str] = set()  # the IDs of busy containers
-        self._found: dict[tuple[str, EngineNetwork], Any] = {}
+        self._found: dict[tuple[str, EngineNetwork], EndpointJson] = {}
         """The refused endpoints' settings, by container ID and network."""
 
     def observe(self, calls: Mapping[str, Call]) -> dict[str, Call]:
@@ -133,14 +139,14 @@ class RefusedConnections:
                 container = await self._docker.find_container(container_id)  # The list omits them.
             if container is None or not _has_sandbox(container):
                 return
-            for name, endpoint in (container["NetworkSettings"]["Networks"] or {}).items():
+            for name, endpoint in endpoints_of(container).items():
                 if name in copies and self._is_refused(endpoint, copies[name]):
                     self._found[container_id, copies[name]] = endpoint
 
         if copies:
             await skipping_busy(search, (listed["Id"] for listed in running))
 
-    def _is_refused(self, endpoint: Any, copy: EngineNetwork) -> bool:
+    def _is_refused(self, endpoint: EndpointJson, copy: EngineNetwork) -> bool:
         """Return whether an endpoint that a running container lists is left from a refusal."""
         if endpoint["NetworkID"] not in {"", copy.id}:
             return False
@@ -149,8 +155,9 @@ class RefusedConnections:
 
     async def _undo(self, container_id: str, copy: EngineNetwork) -> None:
         container = await self._docker.find_container(container_id)
-        endpoint = container and container["NetworkSettings"]["Networks"].get(copy.name)
-        if endpoint and (endpoint == self._found[container_id, copy] or _is_blank(endpoint)):
+        endpoint = endpoints_of(container).get(copy.name) if container else None
+        refused = self._found[container_id, copy]
+        if container and endpoint and (endpoint == refused or _is_blank(endpoint)):
             try:
                 await self._remove(container, copy)
             except EngineError as error:
@@ -161,8 +168,8 @@ class RefusedConnections:
             self._undone()
         del self._found[container_id, copy]
 
-    async def _remove(self, container: Any, copy: EngineNetwork) -> None:
-        endpoint = container["NetworkSettings"]["Networks"][copy.name]
+    async def _remove(self, container: InspectedContainer, copy: EngineNetwork) -> None:
+        endpoint = endpoints_of(container)[copy.name]
         exists = any(network.name == copy.name for network in await self._docker.networks())
         if exists and _has_sandbox(container) and not _is_blank(endpoint):
             with self._blanks.expect(copy.subnets) as settings:
@@ -170,11 +177,11 @@ class RefusedConnections:
         await self._docker.disconnect(copy.name, container["Id"])
 
 
-def _has_sandbox(container: Any) -> bool:
+def _has_sandbox(container: InspectedContainer) -> bool:
     """Return whether a container runs in a network namespace of its own."""
     is_up = container["State"]["Status"] in {"running", "paused"}
-    return is_up and bool(container["NetworkSettings"]["SandboxKey"])
+    return is_up and bool(sandbox_of(container))
 
 
-def _is_blank(endpoint: Any) -> bool:
+def _is_blank(endpoint: EndpointJson) -> bool:
     return BLANK_OPTION in (endpoint.get("DriverOpts") or ())

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
@@ -18,6 +18,10 @@ from agent.dns.bypass import Bypass, DirectServer
 from agent.engines.docker import INSPECT_SECONDS, PING_SECONDS, Docker
 from agent.engines.plugin import NAME
 from swarm.docker import process
+from swarm.docker.containers import (
+    InspectedContainer,
+    endpoints_of,
+)
 from swarm.errors import SwarmError
 from swarm.util.disk import on_disk
 
@@ -32,9 +36,9 @@ async def find_bypass(docker: Docker, container_id: str) -> Bypass | None:
     """Inspect a container, and return how its queries can skip Docker's DNS server, if at all."""
     try:
         path = f"/containers/{container_id}/json"
-        container = await docker.api.call("GET", path, timeout=INSPECT_SECONDS)
+        container: InspectedContainer = await docker.api.call("GET", path, timeout=INSPECT_SECONDS)
         networks = []
-        for endpoint in container["NetworkSettings"]["Networks"].values():
+        for endpoint in endpoints_of(container).values():
             networks.append(await docker.api.call("GET", f"/networks/{endpoint['NetworkID']}"))
         if any(network["Driver"] != NAME for network in networks):
             return None  # Containers on Docker's own networks can have any name as an alias.
@@ -83,13 +87,13 @@ def _default_servers(socket_path: Path) -> tuple[Sequence[str], Sequence[str]]:
     return process.name_servers(proc), inherited
 
 
-def _engine_suffixes(container: Any) -> tuple[str, ...]:
+def _engine_suffixes(container: InspectedContainer) -> tuple[str, ...]:
     """Return the domains in which Docker might know a name that our name table lacks.
 
     They include the container's own names, which Docker knows before the container is healthy.
     """
     domains = {"in-addr.arpa", "ip6.arpa", container["Name"].removeprefix("/")}
-    for network_name, endpoint in container["NetworkSettings"]["Networks"].items():
+    for network_name, endpoint in endpoints_of(container).items():
         domains.add(network_name)
         domains.update(endpoint.get("Aliases") or (), endpoint.get("DNSNames") or ())
         for link in endpoint.get("Links") or ():  # NAME:ALIAS or /NAME:/CONTAINER/ALIAS

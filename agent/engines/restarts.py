@@ -14,15 +14,19 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from agent.engines.busy import skipping_busy
 from agent.engines.plugin import NAME
 from agent.session.service import Session
+from swarm.docker.containers import (
+    InspectedContainer,
+    endpoints_of,
+)
 from swarm.errors import SwarmError
 from swarm.util.backoff import Backoff
 
@@ -104,7 +108,7 @@ async def restart_failed(docker: Docker, copies: Collection[str]) -> bool:
 
 
 def is_due(
-    container: Mapping[str, Any],
+    container: InspectedContainer,
     startup: tuple[float, float],
     *,
     booted_at: float,
@@ -119,7 +123,7 @@ def is_due(
     if _OUR_FAILURE.search(state["Error"]):
         return True
     if _MISSING_NETWORK.search(state["Error"]):
-        return any(name in copies for name in container["NetworkSettings"]["Networks"])
+        return any(name in copies for name in endpoints_of(container))
     if state["Error"]:
         # A sidecar fails to start until the owner of its network namespace runs again.
         if not container["HostConfig"]["NetworkMode"].startswith("container:"):

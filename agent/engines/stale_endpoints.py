@@ -9,22 +9,27 @@ Source: moby ``daemon/container_operations.go``, ``updateNetworkSettings``.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
 from agent.engines.docker import Docker
 from swarm.contract import KEPT_MAC_OPTION
 from swarm.docker.client import EngineError
+from swarm.docker.containers import (
+    ContainerJson,
+    EndpointJson,
+    endpoints_of,
+)
 
 NOT_RUNNING: Final = ("created", "exited", "restarting")
 
 log = structlog.get_logger(component="engines")
 
 
-def stale_networks(container: Any, copies: Mapping[str, str]) -> list[str]:
+def stale_networks(container: ContainerJson, copies: Mapping[str, str]) -> list[str]:
     """Return the networks of which a container has an outdated ID. ``copies`` has IDs by name."""
-    endpoints = container["NetworkSettings"]["Networks"] or {}
+    endpoints = endpoints_of(container)
     names = (name for name in endpoints if name in copies)
     return [name for name in names if endpoints[name]["NetworkID"] not in {"", copies[name]}]
 
@@ -39,10 +44,10 @@ async def reconnect(docker: Docker, container_id: str, copies: Mapping[str, str]
         return
     # No request reveals the MAC addresses that a user has chosen for a stopped container.
     saved = await docker.saved_container(container_id)
-    saved_endpoints = (saved and saved["NetworkSettings"]["Networks"]) or {}
+    saved_endpoints = endpoints_of(saved) if saved else {}
     for name in stale_networks(container, copies):
-        settings = {**container["NetworkSettings"]["Networks"][name], "NetworkID": copies[name]}
-        if mac := saved_endpoints.get(name, {}).get("DesiredMacAddress"):
+        settings: EndpointJson = {**endpoints_of(container)[name], "NetworkID": copies[name]}
+        if name in saved_endpoints and (mac := saved_endpoints[name].get("DesiredMacAddress")):
             settings["MacAddress"] = mac
             settings["DriverOpts"] = {**(settings.get("DriverOpts") or {}), KEPT_MAC_OPTION: mac}
         try:

@@ -18,6 +18,9 @@ from agent.engines.host import HostEngine
 from agent.engines.inspections import Inspections
 from agent.networks import NetworksGate
 from swarm.docker.client import EngineError
+from swarm.docker.containers import (
+    endpoints_of,
+)
 from swarm.errors import InvalidArgumentError, SwarmError
 
 CONNECT_PAUSE: Final = 0.05
@@ -50,11 +53,12 @@ class StandaloneContainers:
         container_id = await asyncio.to_thread(sandboxes.container_in, Path(netns))
         saved = await self._docker.saved_container(container_id) if container_id else None
         # A sidecar shares the namespace, but has no networks.
-        if saved is None or not saved["NetworkSettings"]["Networks"]:
+        if saved is None or not endpoints_of(saved):
             return None
-        for endpoint in saved["NetworkSettings"]["Networks"].values():
+        for endpoint in endpoints_of(saved).values():
             endpoint["EndpointID"] = endpoint_id if endpoint["NetworkID"] == docker_network else ""
-        return read_container({**saved, "Id": container_id})
+        saved["Id"] = container_id
+        return read_container(saved)
 
     async def settled(self, docker_network: str, endpoint_id: str) -> None:
         """Refresh an endpoint's container as soon as dockerd has finished connecting it."""

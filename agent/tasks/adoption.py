@@ -23,6 +23,9 @@ from agent.tasks.podman_wiring import PodmanWiring
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DOCKER_SOCKET, FORMER_MANAGER_LABEL, REPLACE_SUFFIX, USER_AGENT
 from swarm.docker.client import Engine, EngineError
+from swarm.docker.containers import (
+    endpoints_of,
+)
 from swarm.errors import SwarmError
 from swarm.model import NodeRole, TaskState
 from swarm.settings.stop_grace import stop_grace_of
@@ -108,8 +111,8 @@ class AdoptedContainer(ImageContainer):
     async def _reconnect(self) -> None:
         self._wiring.is_adopted = True
         await self._wiring.refresh()
-        settings = (await self._call("GET", "json"))["NetworkSettings"]
-        await self._wiring.adopt(self._id, self._spec, settings.get("Networks") or ())
+        endpoints = endpoints_of(await self._call("GET", "json"))
+        await self._wiring.adopt(self._id, self._spec, endpoints)
         # A restart of the engine resets the health check.
         self._was_healthy = self._task.status.state is TaskState.RUNNING
 

@@ -23,6 +23,11 @@ from agent.tasks.holdup import HoldupWatch
 from swarm import specs
 from swarm.contract import SHORT_ID, TASK_LABEL
 from swarm.docker.client import EngineError
+from swarm.docker.containers import (
+    InspectedContainer,
+    PortBindingJson,
+    ports_of,
+)
 from swarm.errors import UnavailableError
 from swarm.model import PortConfig, PortProtocol, PublishMode, Task
 
@@ -81,7 +86,7 @@ class EngineContainer:
         self.observed = await self._interpret(description)
         return self.observed
 
-    async def _interpret(self, description: Mapping[str, Any]) -> Observed:
+    async def _interpret(self, description: InspectedContainer) -> Observed:
         return _observed(description, Health(description))
 
     @property
@@ -175,7 +180,7 @@ class EngineContainer:
             return await self._engine.call(method, f"/containers/{self._id}/{action}", **options)
 
 
-def _observed(description: Mapping[str, Any], health: Health) -> Observed:
+def _observed(description: InspectedContainer, health: Health) -> Observed:
     """Convert the engine's description of a container into a state snapshot."""
     state = description["State"]
     code = state["ExitCode"]
@@ -195,15 +200,15 @@ def _observed(description: Mapping[str, Any], health: Health) -> Observed:
         unhealthy=health.has_failed,
         stop_signal=str(description["Config"].get("StopSignal") or ""),
         stop_grace=description["Config"].get("StopTimeout"),
-        ports=tuple(_ports(description["NetworkSettings"].get("Ports") or {})),
+        ports=tuple(_ports(ports_of(description))),
     )
 
 
-def _ports(bindings: Mapping[str, Any]) -> Iterator[PortConfig]:
+def _ports(bindings: Mapping[str, list[PortBindingJson]]) -> Iterator[PortConfig]:
     """Yield the ports that the engine publishes, merging their IPv4 and IPv6 bindings."""
     for target, hosts in bindings.items():
         number, _, protocol = target.partition("/")
-        for published in {binding["HostPort"] for binding in hosts or ()}:
+        for published in {binding["HostPort"] for binding in hosts}:
             yield PortConfig(
                 protocol=PortProtocol[protocol.upper()],
                 target_port=int(number),

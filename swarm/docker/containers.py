@@ -67,7 +67,7 @@ class ContainerJson(TypedDict):
 
     Id: str
     HostConfig: dict[str, Any]
-    Mounts: list[dict[str, Any]] | None
+    Mounts: list[dict[str, Any]]
     NetworkSettings: NotRequired[NetworkSettingsJson | None]
 
 

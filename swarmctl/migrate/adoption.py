@@ -13,6 +13,10 @@ from typing import Final
 
 from swarm.contract import REPLACE_SUFFIX
 from swarm.docker.client import EngineError
+from swarm.docker.containers import (
+    ListedContainer,
+    endpoints_of,
+)
 from swarm.errors import DeadlineError, HostError
 from swarmctl.migrate import leftovers, network_ids, stopped
 from swarmctl.migrate.dockerd import Config, Dockerd
@@ -50,11 +54,11 @@ def release_containers(host: Host, plan: Plan, start: Start | None) -> None:
     dockerd = Dockerd(docker)
     networks = docker.call("GET", "/networks")
     local_names = {network["Name"] for network in networks if network["Scope"] == "local"}
-    running = docker.call("GET", "/containers/json")
+    running: list[ListedContainer] = docker.call("GET", "/containers/json")
     with ThreadPoolExecutor(8) as pool:
         futures = [pool.submit(leftovers.remove, dockerd)]
         for container in running:
-            connected = container["NetworkSettings"]["Networks"] or {}
+            connected = endpoints_of(container)
             stale = connected.keys() - local_names
             futures += [pool.submit(docker.disconnect, container["Id"], name) for name in stale]
         for future in futures:
@@ -78,7 +82,7 @@ def free_leaked_ports(host: Host, plan: Plan, config: Config) -> None:
         names = [
             container["Names"][0].lstrip("/")
             for container in host.docker.call("GET", "/containers/json")
-            if container["Id"] in publishers and not container["NetworkSettings"]["Networks"]
+            if container["Id"] in publishers and not endpoints_of(container)
         ]
         return f"{', '.join(sorted(names))} to be connected" if names else ""
 

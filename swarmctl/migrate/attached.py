@@ -11,6 +11,11 @@ from typing import Any, Final
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import DERIVED_MAC_OPTION, TASK_LABEL
 from swarm.docker.client import EngineError
+from swarm.docker.containers import (
+    EndpointJson,
+    InspectedContainer,
+    endpoints_of,
+)
 from swarm.errors import DeadlineError, HostError
 from swarm.util.files import read_json
 from swarmctl.migrate.docker import Docker
@@ -54,7 +59,7 @@ def remember(host: Host, record: Record) -> None:
         if TASK_LABEL in (container["Config"]["Labels"] or {}):
             continue
         name = container["Name"].lstrip("/")
-        endpoints = container["NetworkSettings"]["Networks"] or {}
+        endpoints = endpoints_of(container)
         names = {key: name_of(key, container, networks) for key in endpoints}
         for reference, network in names.items():
             endpoint = endpoints.get(network, endpoints[reference])
@@ -110,7 +115,7 @@ def reconnect(host: Host, record: Record) -> None:
     host.journal.save(record)
 
 
-def _keep_mac(settings: dict[str, Any], endpoint: dict[str, Any]) -> None:
+def _keep_mac(settings: dict[str, Any], endpoint: EndpointJson) -> None:
     """Update endpoint settings so that the container keeps its MAC address.
 
     A MAC that Docker derived from the IP address is not pinned, because another container may get
@@ -138,8 +143,8 @@ def _is_dynamic(host: Host, container_id: str, network: str) -> bool:
     """
     try:
         saved = read_json(host.journal.root / "containers" / container_id / "config.v2.json")
-        return bool(saved["NetworkSettings"]["Networks"][network]["IPAMOperational"])
-    except (HostError, LookupError, TypeError):
+        return bool(endpoints_of(saved)[network]["IPAMOperational"])
+    except (HostError, LookupError, TypeError, AttributeError):
         return False
 
 
@@ -151,12 +156,12 @@ def _connect(host: Host, connection: dict[str, Any], *, is_ours: bool) -> str:
     settings = connection["EndpointConfig"]
     is_local = connection.get("IsLocal", False)
     try:
-        container = docker.call("GET", f"/containers/{name}/json")
+        container: InspectedContainer = docker.call("GET", f"/containers/{name}/json")
     except EngineError as error:
         if error.code != NOT_FOUND:
             raise
         return ""
-    endpoints = container["NetworkSettings"]["Networks"] or {}
+    endpoints = endpoints_of(container)
     for network_id in endpoints.keys() & connection.get("IDs", ()):
         docker.disconnect(name, network_id)
     if endpoint := endpoints.get(network):

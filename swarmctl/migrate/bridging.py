@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import shlex
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
-from typing import Any
 
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.contract import LAYER2_OPTION, TASK_LABEL
+from swarm.docker.containers import (
+    InspectedContainer,
+    endpoints_of,
+)
 from swarm.docker.network_choice import NetworkChoice, has_net_admin
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.reports.migration import Code
@@ -72,7 +75,7 @@ def require_unchanged(choice: NetworkChoice, plan: Plan) -> None:
         )
 
 
-def network_admins(containers: Collection[Mapping[str, Any]]) -> dict[str, tuple[str, ...]]:
+def network_admins(containers: Collection[InspectedContainer]) -> dict[str, tuple[str, ...]]:
     """Return the names of the standalone containers that have ``NET_ADMIN``, by network name.
 
     A container that shares another one's network namespace counts for that one's networks.
@@ -89,7 +92,7 @@ def network_admins(containers: Collection[Mapping[str, Any]]) -> dict[str, tuple
             continue
         kind, _, reference = config["NetworkMode"].partition(":")
         owner = owners.get(reference, container) if kind == "container" else container
-        for network in owner["NetworkSettings"]["Networks"] or ():
+        for network in endpoints_of(owner):
             admins[network].append(container["Name"].lstrip("/"))
     return {network: tuple(sorted(names)) for network, names in admins.items()}
 

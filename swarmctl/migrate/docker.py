@@ -13,6 +13,9 @@ from typing import Any, Final
 from swarm.contract import DOCKER_SOCKET, RUN_DIR
 from swarm.docker.activation import users_command
 from swarm.docker.client import Engine, EngineError
+from swarm.docker.containers import (
+    InspectedContainer,
+)
 from swarm.errors import InvalidArgumentError, UnavailableError
 
 DEFAULT_SOCKET: Final = "/run/docker.sock"
@@ -68,7 +71,7 @@ class Docker:
             own = {DEFAULT_SOCKET, MOVED_SOCKET, f"{RUN_DIR}/{DOCKER_SOCKET}"}
         return _canonical(path) in own or os.path.realpath(path) in own
 
-    def containers(self, *, stopped: bool = False) -> list[dict[str, Any]]:
+    def containers(self, *, stopped: bool = False) -> list[InspectedContainer]:
         """Return the details of all running containers, and optionally of the stopped ones too."""
         details = []
         for listed in self.call("GET", "/containers/json", query={"all": str(int(stopped))}):

@@ -7,9 +7,15 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarm.contract import TASK_LABEL
+from swarm.docker.containers import (
+    InspectedContainer,
+    endpoints_of,
+    ports_of,
+    sandbox_of,
+)
 from swarm.model import Service, Task, TaskState
 from swarmctl.migrate.docker import Docker
 
@@ -280,25 +286,24 @@ def _counted(
 
 
 def _container(
-    details: Mapping[str, Any], is_socket: Callable[[str], bool], ingress: set[str]
+    details: InspectedContainer, is_socket: Callable[[str], bool], ingress: set[str]
 ) -> Container:
     labels = details["Config"]["Labels"] or {}
-    settings = details["NetworkSettings"]
     mounts = [mount for mount in details["Mounts"] if mount["Type"] in {"volume", "bind"}]
     sockets = [mount for mount in mounts if is_socket(mount["Source"])]
     host_config = details["HostConfig"]
     mode, _, owner = host_config["NetworkMode"].partition(":")
     networks = {}
-    for name, endpoint in (settings["Networks"] or {}).items():
+    for name, endpoint in endpoints_of(details).items():
         if endpoint["EndpointID"] and name not in ingress:
             addresses = (endpoint["IPAddress"], endpoint["GlobalIPv6Address"])
             networks[name] = " ".join(filter(None, addresses))
     ports = []
-    for target, bindings in (settings["Ports"] or {}).items():
-        ports += [f"{binding['HostPort']}->{target}" for binding in bindings or ()]
+    for target, bindings in ports_of(details).items():
+        ports += [f"{binding['HostPort']}->{target}" for binding in bindings]
     listens = []
     for target, bindings in (host_config["PortBindings"] or {}).items():
-        for binding in bindings or ():
+        for binding in bindings:
             is_fixed_tcp = target.endswith("/tcp") and binding["HostPort"].lstrip("0").isdecimal()
             if is_fixed_tcp:
                 listens.append(f"{_probed_host(binding['HostIp'])}:{binding['HostPort']}")
@@ -323,7 +328,7 @@ def _container(
         ),
         has_socket=bool(sockets),
         # Avoid /var/run: it is an absolute symlink, which would resolve outside dockerd's root.
-        netns=settings["SandboxKey"].replace("/var/run/", "/run/", 1),
+        netns=sandbox_of(details).replace("/var/run/", "/run/", 1),
         netns_owner=owner if mode == "container" else "",
     )
 

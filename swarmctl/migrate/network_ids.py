@@ -15,6 +15,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarm.contract import TASK_LABEL
+from swarm.docker.containers import (
+    InspectedContainer,
+    endpoints_of,
+)
 from swarm.docker.network_copies import ENGINE_DRIVER
 from swarm.reports.migration import Code
 from swarm.util.files import read_json, write_json
@@ -29,12 +33,12 @@ def is_of_swarm(network: Mapping[str, Any]) -> bool:
 
 
 def name_of(
-    reference: str, container: Mapping[str, Any], networks: Iterable[Mapping[str, Any]]
+    reference: str, container: InspectedContainer, networks: Iterable[Mapping[str, Any]]
 ) -> str:
     """Return the name of the swarm network whose ID a container gives, or else ``reference``."""
     # A worker lists only the networks in use, but a stopped container remembers its own.
     names = {}
-    for key, endpoint in (container["NetworkSettings"]["Networks"] or {}).items():
+    for key, endpoint in endpoints_of(container).items():
         network_id = endpoint["NetworkID"]
         if _SWARM_ID.fullmatch(network_id) and not network_id.startswith(key):
             names[network_id] = key
