@@ -15,7 +15,7 @@ from agent.dataplane.names import vxlan_mac
 from swarm.util.ip import IPAddress
 
 PROBE_VNI: Final = 0xFF6F76
-"""The VNI of path probes. It is far above those of networks, which start at 4096."""
+"""The VNI of path probes. It is far above the automatic ones, which start at 4096."""
 OLD_PROBE_VNI: Final = 1
 """Compatibility with 0.3 and earlier: the VNI on which those releases answer probes."""
 
