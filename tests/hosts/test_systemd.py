@@ -194,6 +194,27 @@ def test_docker_restarts(machines):
     assert_working(*machines)
 
 
+@pytest.mark.release
+def test_docker_is_awaited_until_it_serves_and_no_longer(machines):
+    _, worker = machines
+    drop_in = "/run/systemd/system/docker.service.d/slow.conf"
+    unit = (
+        b"[Service]\nExecStartPre=sleep 35\n"
+        b"ExecStartPost=timeout 300 sh -c 'until [ -e /run/go ]; do sleep 1; done'\n"
+    )
+    step = "systemctl show -P SubState docker"
+    worker.run(f"install -Dm644 /dev/stdin {drop_in}", unit)
+    try:
+        worker.run("systemctl daemon-reload; systemctl restart --no-block docker")
+        worker.until(step, "start-pre")
+        info = worker.run(f"{CURL} -m 200 http://docker/info")
+        assert ("DockerRootDir" in info, "EngineState" in info) == (True, False)
+        assert_working(*machines)
+        assert worker.run(step) == "start-post"
+    finally:
+        worker.run(f"touch /run/go; rm {drop_in}; systemctl start docker; systemctl daemon-reload")
+
+
 def test_nftables_restarts_and_docker_is_stopped(machines):
     """Debian's unit flushes the whole rule set. Docker does not repair its own rules, but we do."""
     manager, worker = machines
