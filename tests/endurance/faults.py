@@ -14,7 +14,7 @@ from typing import Literal
 from support.lab import announced, stalls
 from support.waiting import wait_until
 
-from endurance import partial_faults
+from endurance import busy_engine, partial_faults
 from endurance.testbed import COMMAND_SECONDS, HOSTS, Testbed
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
@@ -54,6 +54,7 @@ class Kind:
         partitions: its hosts may look dead, so balancers may reset connections from and to them.
         fails_requests: the application may fail requests, even though its tasks keep running.
         alone: its round has no other fault, because it checks requests while it lasts.
+        runs_tasks: its host must be active, and no operation of its round concerns that host.
         outage: it lasts until the cluster has recovered without this engine or host.
     """
 
@@ -70,6 +71,7 @@ class Kind:
     partitions: bool = False
     fails_requests: bool = False
     alone: bool = False
+    runs_tasks: bool = False
     outage: Literal["", "engine", "host"] = ""
 
     @property
@@ -249,6 +251,10 @@ FAULTS = {
         partial(kill, "containerd"), instant=True, stops_tasks=True, cuts_streams=True
     ),
     "pause-containerd": Kind(partial(pause, "containerd"), stops_tasks=True, cuts_streams=True),
+    **{
+        f"busy-{step}": Kind(partial(busy_engine.block, step), alone=True, runs_tasks=True)
+        for step in busy_engine.STEPS
+    },
     "isolate": Kind(isolate, stops_tasks=True, partitions=True),
     "cut": Kind(cut, hosts=2, stops_tasks=True, partitions=True),
     "cut-one-way": Kind(cut_one_way, hosts=2, stops_tasks=True, partitions=True),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import TypeVar
@@ -145,12 +145,15 @@ class Planner:
                     break
         outage = _outage(faults)
         hosts = [host for host in HOSTS if not outage or host != outage.host]
+        reserved = {host for fault in faults if fault.kind.runs_tasks for host in fault.hosts}
         choice = Choice(now, hosts, self._rng, self._stack)
         operations: list[PlannedOperation] = []
         if _affect_registry(faults):  # which only a new image would notice
             operations.append(self._operation("release", choice, []))
         for _ in range(OPERATIONS_PER_ROUND - len(operations)):
-            if planned := self._operations.deal(lambda n: self._operation(n, choice, operations)):
+            if planned := self._operations.deal(
+                lambda n: self._operation(n, choice, operations, reserved)
+            ):
                 operations.append(planned)
         return Round(operations, faults)
 
@@ -162,6 +165,7 @@ class Planner:
             if all(host not in each.hosts for each in others)
             and (host in now.managers or not kind.on_manager)
             and (host == now.leader or not kind.on_leader)
+            and (host in now.active or not kind.runs_tasks)
             and (host != SURVIVOR or not kind.kills)
             and ((host in now.active and can_spare(now, host)) or not kind.outage)
         ]
@@ -178,10 +182,15 @@ class Planner:
         return PlannedFault(name, tuple(hosts[: kind.hosts]), delay, seconds)
 
     def _operation(
-        self, name: str, choice: Choice, others: list[PlannedOperation]
+        self,
+        name: str,
+        choice: Choice,
+        others: list[PlannedOperation],
+        reserved: Collection[str] = (),
     ) -> PlannedOperation | None:
         operation = OPERATIONS[name][0](choice)
         taken = {subject for each in others for subject in each.operation.subjects}
+        taken.update(reserved)
         if not operation or not taken.isdisjoint(operation.subjects):
             return None
         manager = self._rng.choice([host for host in choice.now.managers if host in choice.hosts])

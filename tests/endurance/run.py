@@ -21,6 +21,7 @@ from support.application.client import failures
 from support.waiting import wait_until
 
 from endurance import application, leftovers, reports, traffic, workload
+from endurance.busy_engine import HeldUpError
 from endurance.connections import Connections
 from endurance.etcd import Etcd
 from endurance.faults import NoProcessError
@@ -188,6 +189,8 @@ class Run:
                 time.sleep(0 if fault.kind.instant else fault.seconds)
         except NoProcessError as error:
             self._journal.step(f"no {fault}: {error}")
+        except HeldUpError as error:
+            self._fail(None, [f"during {fault}, {error}"])
         except NoFailoverError as error:
             self._fail(None, [f"requests keep failing during {fault}: {error}"])
 
