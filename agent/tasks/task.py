@@ -31,7 +31,7 @@ from agent.tasks.container import (
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import ListeningCheck, listening_versions
 from agent.tasks.names import container_name
-from agent.tasks.neighbours import have_same_service, is_successor, may_share_data, written_sources
+from agent.tasks.neighbours import have_same_service, may_share_data, may_start_beside_successor
 from agent.tasks.phase import (
     BEFORE_CONNECTION,
     BLOCKED_BY_STALL,
@@ -284,15 +284,8 @@ class ServiceTask:
         return self._holdup is not None and self._holdup.progress is Progress.UNSTARTED
 
     def _is_late_start_harmless(self) -> bool:
-        """Return whether the command could not write to the volumes of the task's replacement.
-
-        Only a replacement on this node is known here.
-        """
-        is_removed = self._is_written_off or self.task.desired_state is TaskState.REMOVE
-        if is_removed or not written_sources(self.task):
-            return True
-        successors = [other.task for other in self._others() if is_successor(other.task, self.task)]
-        return bool(successors) and not any(may_share_data(new, self.task) for new in successors)
+        neighbours = (other.task for other in self._others())
+        return self._is_written_off or may_start_beside_successor(self.task, neighbours)
 
     async def _stop_held_up_stray(self) -> None:
         """Stop a stray's process whenever its engine is held up, until cancelled."""
