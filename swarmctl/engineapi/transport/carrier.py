@@ -16,6 +16,7 @@ from typing import Final
 
 import structlog
 
+from swarm.linux.in_flight import send_descriptors
 from swarm.net.sockets import connect_unix
 
 _CARRIER_PREFIX: Final = "overswarm-api-handover-"
@@ -33,7 +34,7 @@ async def send(path: Path, clients: Sequence[socket.socket]) -> None:
         for start in range(0, len(descriptors), _MAX_DESCRIPTORS):
             name = _CARRIER_PREFIX + secrets.token_hex(8)
             with await connect_unix(path, name=name) as carrier:
-                socket.send_fds(carrier, [b"\n"], descriptors[start : start + _MAX_DESCRIPTORS])
+                send_descriptors(carrier, b"\n", descriptors[start : start + _MAX_DESCRIPTORS])
     except OSError as error:
         log.warning("carrier.failed", reason=str(error))
     finally:

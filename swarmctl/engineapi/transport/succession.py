@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, Final
 
+from swarm.linux.in_flight import send_descriptors
 from swarm.linux.userns import set_buffer
 from swarmctl.engineapi.transport.exchange import Exchange
 from swarmctl.engineapi.transport.head import Head
@@ -70,7 +71,7 @@ def send(channel: Stream, exchange: Exchange) -> None:
     descriptors = [stream.socket.fileno() for stream in streams]
     if exchange.lock is not None:
         descriptors.append(exchange.lock)
-    socket.send_fds(channel.socket, [json.dumps(message).encode()], descriptors)
+    send_descriptors(channel.socket, json.dumps(message).encode(), descriptors)
     for stream in streams:
         stream.abandon()
 
