@@ -129,7 +129,7 @@ class RelayConnection(asyncio.Protocol):
     def abort(self) -> None:
         """Close the connection at once, even if it is only being established."""
         self._aborted = True
-        if self._transport is not None:
+        if self._transport is not None and not self.closed.done():
             self._transport.abort()
 
     # asyncio.Protocol
