@@ -25,7 +25,8 @@ from agent.api.redirect import Redirect
 from agent.config import Options
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.protocol import CONTROL_SOCKET
-from swarm.contract import DOCKER_SOCKET
+from agent.lifecycle import api_process, processes
+from swarm.contract import API_PID_FILE, DOCKER_SOCKET
 from swarmctl.lab.processes import start_time, wait_until
 
 REQUEST = b"GET /v9.9/info HTTP/1.1\r\nHost: x\r\n\r\n"
@@ -78,6 +79,15 @@ async def test_the_first_client_starts_the_process(tmp_path: Path) -> None:
         assert (await status_line(path)).startswith(b"HTTP/1.1 400")
         assert (tmp_path / "engineapi.pid").exists()
     assert not path.exists()
+
+
+async def test_a_process_that_does_not_retire_is_killed(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(api_process, "STOP_TIMEOUT", 0.05)
+    hung = processes.start(["sleep", "60"], tmp_path / API_PID_FILE)
+    os.kill(hung.pid, signal.SIGSTOP)
+    await until(lambda: os.waitid(os.P_PID, hung.pid, os.WSTOPPED | os.WNOHANG))
+    await api_process.ApiProcess(tmp_path).retire()
+    assert await processes.wait(hung, tmp_path / API_PID_FILE) == -signal.SIGKILL
 
 
 async def test_the_daemon_goes_on_without_a_socket(tmp_path: Path) -> None:
