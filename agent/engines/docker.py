@@ -27,7 +27,7 @@ from agent.engines.userns import IdMap, id_maps
 from agent.networks.network import is_overlay, overlay_network
 from swarm.contract import TASK_LABEL
 from swarm.docker import process, reloads
-from swarm.docker.address_pools import Pool
+from swarm.docker.address_pools import Pool, count_assignable
 from swarm.docker.client import Engine, EngineError
 from swarm.docker.containers import (
     InspectedContainer,
@@ -86,6 +86,7 @@ class EngineNetwork:
 
     Attributes:
         swarm_id: the ID of the corresponding overlay network. It is empty for other drivers.
+        capacity: the number of IPv4 addresses that it has for containers.
     """
 
     id: str
@@ -94,6 +95,7 @@ class EngineNetwork:
     swarm_id: str
     subnets: frozenset[IPNetwork]
     internal: bool = False
+    capacity: int = 0
 
 
 class _Described(NamedTuple):
@@ -524,6 +526,7 @@ def _read_network(network: Any) -> EngineNetwork:
         swarm_id=str((ipam.get("Options") or {}).get(NETWORK_OPTION, "")),
         subnets=frozenset(ipaddress.ip_network(subnet, strict=False) for subnet in subnets),
         internal=bool(network.get("Internal")),
+        capacity=sum(map(count_assignable, ipam.get("Config") or ())),
     )
 
 

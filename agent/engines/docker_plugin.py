@@ -15,6 +15,7 @@ from agent.dns.service import DnsService
 from agent.engines import plugin, resolver
 from agent.engines.docker import Docker
 from agent.engines.driver import Driver
+from agent.engines.gateways import GatewayBridge
 from agent.engines.host import CONNECTED, HostEngine
 from agent.engines.lan_containers import LanContainers
 from agent.engines.networks import EngineNetworks
@@ -71,7 +72,7 @@ class DockerPlugin:
             name_servers=docker.name_servers,
             group=self._group,
             await_link=engine.parts.await_link,
-            bridge_ports=engine.parts.bridge_ports,
+            bridge=GatewayBridge(engine.parts.read_bridge, subnets.gateway_addresses),
             # Docker 28 and later check the MAC address. Assume so while the version is unknown.
             checks_mac=lambda: not docker.version.api or docker.version.api >= (1, 48),
         )

@@ -28,7 +28,7 @@ import structlog
 from agent.dns.redirect import ADDRESS as ENGINE_RESOLVER
 from agent.engines.descriptions import Container
 from agent.engines.detect import TASK_OPTION
-from agent.engines.gateways import GatewayBridge, count_bridge_ports, inherited_servers
+from agent.engines.gateways import GatewayBridge, inherited_servers
 from agent.engines.hosts_file import remove_address, unmap_address
 from agent.engines.links import (
     SYSCTLS_OPTION,
@@ -181,7 +181,7 @@ class Driver:
         name_servers: returns the DNS servers in dockerd's configuration.
         group: owns the tasks that wait for interfaces.
         await_link: waits for an interface with a MAC address in a namespace, and returns its name.
-        bridge_ports: returns the number of ports that Docker's gateway bridge has.
+        bridge: decides which containers use Docker's gateway bridge.
         checks_mac: returns whether dockerd fails if a MAC address changes while it sets a link up.
 
     Attributes:
@@ -200,7 +200,7 @@ class Driver:
         name_servers: Callable[[], Awaitable[tuple[str, ...]]],
         group: asyncio.TaskGroup,
         await_link: Callable[[str, str], Awaitable[str]],
-        bridge_ports: Callable[[], Awaitable[int]] = count_bridge_ports,
+        bridge: GatewayBridge,
         checks_mac: Callable[[], bool] = lambda: True,
     ) -> None:
         self.root = Path("/")
@@ -215,7 +215,7 @@ class Driver:
         self._checks_mac = checks_mac
         self._group = group
         self._await_link = await_link
-        self._bridge = GatewayBridge(bridge_ports)
+        self._bridge = bridge
         self._pending: list[_PendingEndpoint] = []
         self._waiting: dict[str, asyncio.Task[None]] = {}
         self._setups: dict[str, _Setup] = {}
@@ -565,13 +565,18 @@ class Driver:
     async def _settle(
         self, networks: Networks, docker_network: str, attachment: Attachment, mac: str
     ) -> None:
+        # Older engines ask only their gateway bridge for EndpointOperInfo. But they connect a
+        # container to it before they create its namespace, and before they let it be inspected.
         try:
+            had_netns = netns_exists(attachment.netns)
             async with asyncio.timeout(START_SECONDS):
                 while True:  # Poll: there is no notification for a new namespace.
                     netns = self.relocate(attachment.netns)
                     if netns_exists(netns):
                         break
                     await asyncio.sleep(min(POLL * len(self._waiting), MAX_NAMESPACE_POLL))
+                if not had_netns:
+                    self._bridge.settled(attachment.endpoint_id)
                 if netns != attachment.netns:  # it joined before we noticed a restart of dockerd
                     await networks.change(attachment.endpoint_id, netns=netns)
                     attachment = replace(attachment, netns=netns)
@@ -610,6 +615,7 @@ class Driver:
                 self._end_setup(endpoint_id)
                 if attachment.service is None:  # Only standalone containers have unknown names.
                     await self._settled(docker_network, endpoint_id)
+                    self._bridge.settled(endpoint_id)
             except (HostError, UnavailableError, EngineError) as error:
                 if str(error) != reason:
                     reason = str(error)

@@ -40,7 +40,7 @@ class EngineParts:
         [socket.socket, Mapping[str, plugin.Call]], Coroutine[Any, Any, None]
     ] = plugin.serve
     await_link: Callable[[str, str], Awaitable[str]] = links.await_link
-    bridge_ports: Callable[[], Awaitable[int]] = gateways.count_bridge_ports
+    read_bridge: gateways.BridgeReader = gateways.read_bridge
     processes: type[InitProcess] = InitProcess
     find_empty: NamespaceCheck = empty_namespaces
 

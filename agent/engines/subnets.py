@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from agent.dataplane import Dataplane
+from agent.engines.gateways import GatewayAddresses
 from agent.engines.local_networks import (
     LocalSubnet,
     find_overlaps,
@@ -29,7 +30,7 @@ from agent.watched import Changes, Watched
 from swarm.docker.address_pools import Pool, overlapping, without
 from swarm.errors import SwarmError
 from swarm.model import Network
-from swarm.reports.overlaps import DOCKER, SubnetOverlap
+from swarm.reports.overlaps import DOCKER, GATEWAY_BRIDGE, SubnetOverlap
 from swarm.util.ip import IPNetwork
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ class SharedSubnets:
         self._of_docker: tuple[LocalSubnet, ...] = ()
         self._of_runtimes: tuple[LocalSubnet, ...] = ()
         self._docker_pools: Sequence[Pool] = ()
+        self._gateway_capacity: int | None = None
         self._reserving = asyncio.Lock()
         self._reserved_for: object = None  # The inputs of the last reservation.
         self._is_crowded = False
@@ -87,7 +89,7 @@ class SharedSubnets:
         self._of_runtimes = tuple(subnets)
         self.changes.notify()
 
-    async def follow_docker(self, docker: Docker, networks: Iterable[EngineNetwork]) -> None:
+    async def follow_docker(self, docker: Docker, networks: Sequence[EngineNetwork]) -> None:
         """Record Docker's current networks, and reserve the swarm's subnets in its pools."""
         self._of_docker = tuple(
             LocalSubnet(DOCKER, network.name, cidr)
@@ -95,10 +97,17 @@ class SharedSubnets:
             if network.driver != NAME
             for cidr in network.subnets
         )
+        capacities = {network.name: network.capacity for network in networks}
+        self._gateway_capacity = capacities.get(GATEWAY_BRIDGE)
         self.changes.notify()
         with contextlib.suppress(SwarmError):  # the caller's next request to the engine fails too
             self._docker_pools = await docker.address_pools()
         await self.reserve()
+
+    def gateway_addresses(self) -> GatewayAddresses:
+        """Return what is known about the addresses of Docker's gateway bridge."""
+        sizes = [pool.size for pool in self._docker_pools if pool.base.version == 4]
+        return GatewayAddresses(self._gateway_capacity, max(sizes, default=None))
 
     @property
     def overlays(self) -> set[IPNetwork]:

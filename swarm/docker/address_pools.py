@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_interface, ip_network
 from typing import Any, Final, NamedTuple
 
 from swarm.util.ip import IPNetwork
@@ -62,6 +62,25 @@ def without(subnets: Iterable[IPNetwork], others: Collection[IPNetwork]) -> froz
     """Return the parts of ``subnets`` that lie outside all of ``others``."""
     pools = (Pool(subnet, subnet.max_prefixlen) for subnet in subnets)
     return frozenset(part.base for part in free_parts(pools, others))
+
+
+def count_assignable(config: Mapping[str, Any]) -> int:
+    """Return how many IPv4 addresses an entry of a network's ``IPAM.Config`` has for containers."""
+    if not config.get("Subnet"):
+        return 0
+    subnet = ip_network(config["Subnet"], strict=False)
+    if subnet.version != 4:
+        return 0
+    try:
+        dynamic = ip_network(config.get("IPRange") or subnet, strict=False)
+        named = [config.get("Gateway"), *(config.get("AuxiliaryAddresses") or {}).values()]
+        taken = {ip_interface(address).ip for address in named if address}
+    except ValueError:  # Other IPAM drivers may have their own notation.
+        return 0
+    taken |= {subnet.network_address, subnet.broadcast_address}
+    count = dynamic.num_addresses - sum(address in dynamic for address in taken)
+    # Some engines do not report a gateway that they have chosen from the range.
+    return count if config.get("Gateway") else count - 1
 
 
 def free_parts(pools: Iterable[Pool], taken: Collection[IPNetwork]) -> Iterator[Pool]:

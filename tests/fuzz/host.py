@@ -20,6 +20,7 @@ from agent.diagnostics import answers
 from agent.engines import driver
 from agent.engines.cni import requests, server
 from agent.engines.descriptions import Container
+from agent.engines.gateways import GatewayAddresses, GatewayBridge
 from agent.engines.host import HostEngine
 from agent.networks import Networks, NetworksGate
 from agent.ports import hostports
@@ -180,7 +181,7 @@ def docker_plugin(data: bytes) -> None:
             name_servers=lambda: asyncio.sleep(0, ()),
             group=group,
             await_link=lambda *_: asyncio.sleep(0, "eth0"),
-            bridge_ports=lambda: asyncio.sleep(0, 0),
+            bridge=GatewayBridge(lambda: asyncio.sleep(0, (0, None)), GatewayAddresses),
         )
         source = Source(data, (*TEXTS, *JSON_TEXTS))
         while choice := source.byte():

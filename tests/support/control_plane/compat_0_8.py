@@ -20,7 +20,7 @@ def _components(*, select_services, **others):
 
 def _engine_parts(*, find_empty, **others):
     NetworkService.__init__.__kwdefaults__["find_empty"] = find_empty
-    del others["bridge_ports"]
+    del others["read_bridge"]
     return EngineParts(**others)
 
 

@@ -148,9 +148,9 @@ def _require_namespaces():
     """Every simulated host can create them."""
 
 
-async def _bridge_ports():
+async def _read_bridge():
     """No simulated host fills its gateway bridge."""
-    return 0
+    return 0, None
 
 
 _ENGINE_PARTS = EngineParts(
@@ -158,7 +158,7 @@ _ENGINE_PARTS = EngineParts(
     root_of=engine_client.root_of,
     serve_driver=engine_client.serve_driver,
     await_link=engine_client.await_link,
-    bridge_ports=_bridge_ports,
+    read_bridge=_read_bridge,
     processes=containers.Process,
     find_empty=containers.empty_namespaces,
 )

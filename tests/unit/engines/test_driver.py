@@ -18,6 +18,7 @@ from agent.engines import driver as module
 from agent.engines.descriptions import Container
 from agent.engines.detect import TASK_OPTION
 from agent.engines.driver import Driver
+from agent.engines.gateways import GatewayAddresses, GatewayBridge, read_bridge
 from agent.engines.host import EngineState, HostEngine, Phase
 from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.networks.unconfirmed import CATCH_UP
@@ -123,6 +124,7 @@ async def engine(
                     name_servers=None,
                     group=group,
                     await_link=await_link,
+                    bridge=GatewayBridge(read_bridge, GatewayAddresses),
                 ),
                 networks,
                 started,
@@ -272,6 +274,7 @@ async def test_without_networks_releases_succeed_and_requests_share_one_wait(
         data_root=None,
         name_servers=None,
         await_link=None,
+        bridge=GatewayBridge(read_bridge, GatewayAddresses),
         group=None,
     )
     offline = Dockerd(driver, None, [])
