@@ -37,11 +37,13 @@ from ipaddress import ip_address
 from typing import Final
 
 from agent.balancer.rules import CLEAR_MARK
-from agent.dataplane.names import MESH_MARK_TABLE, PORT_PREFIX
+from agent.dataplane.names import DEVICE_GROUP, MESH_MARK_TABLE, PORT_PREFIX
+from agent.dataplane.plan.matches import SCTP_HEARTBEAT
 from agent.nft.table import Chain, Elements, Table, with_rules
 from agent.ports.claims import MeshService, MeshTask
 from swarm.contract import MESH_DEVICE
 from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.reports.overlaps import GATEWAY_BRIDGE
 from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
 TABLE: Final = f"inet {MESH_MARK_TABLE}"
@@ -171,7 +173,7 @@ def egress_table(devices: Collection[str]) -> Table:
 
 def host_table(subnets: Collection[IPNetwork]) -> Table:
     """Return the host's nftables table, which masquerades clients that replies cannot reach."""
-    rules = [f'oifname != "{MESH_DEVICE}" accept']
+    rules = [f'oifname != "{MESH_DEVICE}" goto other-paths']
     for version in sorted({subnet.version for subnet in subnets}):
         ip, loopback = ("ip", "127.0.0.0/8") if version == 4 else ("ip6", "::1")
         inside = [f"{subnet}" for subnet in subnets if subnet.version == version]
@@ -181,7 +183,12 @@ def host_table(subnets: Collection[IPNetwork]) -> Table:
             f"{ip} saddr {_one_of([loopback, *inside])} snat {ip} to {HOST_ADDRESSES[version]}",
         ]
     leave = Chain("postrouting priority 99", tuple(rules), "nat")
-    return Table(name=TABLE, owner="balancer", chains={"leave": leave})
+    # An SCTP server lists its outbound address too, which a client on this host then probes at the
+    # published port. The container that has the address here would abort the association.
+    is_probe = f"{SCTP_HEARTBEAT} ct status & dnat == 0"
+    to_containers = (f"oifgroup {DEVICE_GROUP}", f'oifname "{GATEWAY_BRIDGE}"')
+    other_paths = Chain(rules=tuple(f"{is_probe} {match} drop" for match in to_containers))
+    return Table(name=TABLE, owner="balancer", chains={"leave": leave, "other-paths": other_paths})
 
 
 def own_elements(addresses: Mapping[IPAddress, Iterable[IPInterface]]) -> Elements:

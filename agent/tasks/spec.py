@@ -157,9 +157,8 @@ def published_ports(task: Task, mode: PublishMode) -> tuple[str, ...]:
 
 
 def target_ports(task: Task) -> set[tuple[str, int]]:
-    """Return the targets of a task's published TCP and UDP ports, as (protocol, number)."""
-    ports = {(port.protocol.name.lower(), port.target_port) for port, _ in _ports(task)}
-    return {(protocol, number) for protocol, number in ports if protocol != "sctp"}
+    """Return the targets of a task's published ports, as (protocol, number)."""
+    return {(port.protocol.name.lower(), port.target_port) for port, _ in _ports(task)}
 
 
 def has_restricted_host_port(task: Task) -> bool:

@@ -242,8 +242,8 @@ def _reply_routes(
 def _mesh_table(wanted: ContainerInterface) -> Table:
     return mesh_task_rules.table(
         wanted.name,
-        [address.ip for address in wanted.addresses],
-        has_udp=wanted.udp_replies,
+        wanted.addresses,
+        wanted.mesh_protocols,
         use_nat=not privileges.can_rewrite_headers(),
     ).definition
 
@@ -267,6 +267,8 @@ def _put_mesh_table(wanted: ContainerInterface) -> None:
             nft.run("\n".join(replace_commands(table, {}, listing)))
     with IpSysctls() as sysctls:
         sysctls.write("net/ipv4/conf/all/src_valid_mark", "1")  # Let rp_filter use the mark.
+    if "sctp" in wanted.mesh_protocols:
+        tuning.widen_sctp_scope()
 
 
 def _route_entries(

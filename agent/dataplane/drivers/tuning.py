@@ -5,6 +5,7 @@ Each is set once, and only if the user has not chosen a value. None is ever repa
 
 from __future__ import annotations
 
+import socket
 from typing import Final
 
 from agent.dataplane.plan.objects import ContainerInterface
@@ -66,3 +67,19 @@ def _has_own_arp_settings(link: Link, sysctls: IpSysctls) -> bool:
         != sysctls.read(f"net/ipv4/neigh/lo/{name}")
         for name in ARP_SYSCTLS
     )
+
+
+def widen_sctp_scope() -> None:
+    """Let SCTP use private addresses with public peers, unless the user has set a policy.
+
+    Otherwise, a server that also has IPv6 or public addresses leaves its ingress address out of an
+    association with such a client, and aborts it at the next packet.
+    """
+    try:
+        socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_SCTP).close()
+    except OSError:  # The kernel could not load its SCTP module.
+        return
+    path, default, with_private = "net/sctp/addr_scope_policy", "1", "2"
+    with IpSysctls() as sysctls:
+        if sysctls.read(path) == default:
+            sysctls.write(path, with_private)

@@ -7,7 +7,7 @@ import os
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_interface
 from pathlib import Path
 from typing import Final
 
@@ -90,8 +90,9 @@ def try_features(*, ipv6: bool = False) -> list[Feature]:
     nat = functools.partial(
         _create, firewall.outbound_table(VXLAN_PORT), firewall.closed_table([4])
     )
+    addresses = [ip_interface(_ADDRESS)]
     replies = functools.partial(
-        _create, mesh_task_rules.table("eth0", [_ADDRESS], has_udp=True, use_nat=not can_rewrite)
+        _create, mesh_task_rules.table("eth0", addresses, {"udp"}, use_nat=not can_rewrite)
     )
     ports = "published ports"
     probes: tuple[tuple[str, str, str, Callable[[], object]], ...] = (

@@ -17,6 +17,11 @@ from typing import Final, NamedTuple
 
 from agent.dataplane.names import ENCRYPTED_SOURCE_PORTS
 
+SCTP_HEARTBEAT: Final = "meta l4proto sctp @th,96,8 4"
+"""Matches the SCTP packets that begin with a heartbeat. ``sctp chunk`` would need Linux 5.14."""
+SCTP_COOKIE: Final = "meta l4proto sctp @th,96,8 10-11"
+"""Matches the last packet that either side sends in an SCTP handshake."""
+
 IP: Final = {4: "ip", 6: "ip6"}
 """The nftables keyword for each IP version."""
 VNI: Final = "@th,96,24"

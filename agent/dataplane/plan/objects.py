@@ -27,6 +27,9 @@ OUTBOUND: Final = "/outbound"
 FORWARDING: Final = "/forwarding"
 """The scope of the host's forwarding, and the rules that limit it to our packets."""
 
+ISOLATION: Final = "/isolation"
+"""The scope of the rules that keep outbound interfaces away from Docker's bridges."""
+
 ENCRYPTION: Final = "/encryption"
 """The scope of IPsec, and the nftables rules that keep encrypted networks inside it."""
 
@@ -252,7 +255,7 @@ class ContainerInterface(KernelObject):
         metric: the metric of ``routes``; 0 for the kernel's default.
         ipv6: whether it has an assigned IPv6 address.
         reply_routes: (source, next hop) of replies to clients of the routing mesh.
-        udp_replies: whether such replies in UDP get their source address corrected.
+        mesh_protocols: the protocols of the container's ports in the routing mesh.
         gateway_mac: MAC of the other end, for the :attr:`permanent_neighbours`.
         is_routed: whether its only neighbour is a router, for which it is tuned.
         is_managed: whether changes to it are repaired. An unmanaged interface is set up once, and
@@ -272,7 +275,7 @@ class ContainerInterface(KernelObject):
     metric: int = 0
     option_routes: ContainerRoutes = frozenset()
     reply_routes: frozenset[tuple[IPAddress, IPAddress]] = frozenset()
-    udp_replies: bool = False
+    mesh_protocols: frozenset[str] = frozenset()
     gateway_mac: str = field(default="", compare=False)
     is_routed: bool = True
     is_managed: bool = True
@@ -296,7 +299,7 @@ class ContainerInterface(KernelObject):
             and self.routes == observed.routes
             and self.option_routes == observed.option_routes
             and self.reply_routes == observed.reply_routes
-            and self.udp_replies == observed.udp_replies
+            and self.mesh_protocols == observed.mesh_protocols
         )
 
     @property
@@ -489,6 +492,17 @@ class AcceptRule(KernelObject):
     identifiers: ClassVar = ("program", "match")
     program: str
     """The iptables program, such as ``ip6tables-nft``, which selects IP version and backend."""
+    match: str
+    order: ClassVar[int] = 11
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IsolationRule(KernelObject):
+    """An iptables rule that applies the isolation of Docker's bridges to our interfaces."""
+
+    identifiers: ClassVar = ("program", "chain", "match")
+    program: str
+    chain: str
     match: str
     order: ClassVar[int] = 11
 

@@ -39,6 +39,12 @@ They must outlast the task's record of the client, although the fast path hides 
 traffic from conntrack.
 """
 
+SCTP_CLIENT_MINUTES: Final = 5
+"""Idle time for which a task's SCTP packets to a client return through the routing mesh.
+
+Heartbeats count as traffic. Conntrack forgets an association after 210 seconds without any.
+"""
+
 TCP_SYSCTLS: Final = (
     ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", HALF_CLOSE_TIMEOUT),
     ("net/netfilter/nf_conntrack_tcp_timeout_fin_wait", FIRST_FIN_TIMEOUT),

@@ -60,7 +60,7 @@ _SYSCTLS: Final = (
     # connection.
     ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
 )
-_ARP_RESTRICTIONS: Final = ("arp_ignore", "arp_filter", "drop_gratuitous_arp")
+_ARP_RESTRICTIONS: Final = ("arp_ignore", "arp_filter")
 """Sysctls that a router inherits from a hardened host, and turns off.
 
 It must answer ARP for the gateway and for virtual addresses on links that have no address.
@@ -329,7 +329,7 @@ class WantedNetwork:
             option_routes=frozenset(gateways.container_routes(self.requested, endpoint)),
             ipv6=any(address.version == 6 for address in endpoint.addresses),
             reply_routes=frozenset(self._reply_routes(endpoint) if endpoint.mesh_protocols else ()),
-            udp_replies="udp" in endpoint.mesh_protocols,
+            mesh_protocols=endpoint.mesh_protocols,
             gateway_mac=names.router_mac(self.requested.id),
             is_routed=self.fabric.routes_everything,
             is_managed=self.fabric.manages_interfaces,

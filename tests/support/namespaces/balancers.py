@@ -53,6 +53,7 @@ def balance(name: str, *args: Any) -> Any:
 
 _meshes: list[Any] = []
 _tables: list[Any] = []
+_host_ports: list[Any] = []
 
 
 def mesh_start(run_dir: Path, vtep: Any, *, egress_hook: bool = True) -> None:
@@ -103,6 +104,16 @@ def _settled(method: Any, *args: Any, **kwargs: Any) -> Any:
         time.sleep(0.01)
     balance("serves_port", 4, "tcp", 0)  # only to wait
     return result
+
+
+def publish_on_host(endpoint_id: str, port: str, address: str) -> None:
+    """Publish a port in host mode, for the container with this outbound address."""
+    from agent.ports.held_ports import HeldPorts
+    from agent.ports.hostports import HostPort, HostPorts
+
+    ports = HostPorts(planes[-1].plane, _balancers[-1], HeldPorts())
+    _host_ports.append(ports)
+    _settled(ports.publish, endpoint_id, [HostPort.parse(port)], [ipaddress.ip_address(address)])
 
 
 def drift() -> int:

@@ -19,6 +19,7 @@ PORTS = (
     PortConfig(protocol=PortProtocol.TCP, target_port=8000, published_port=30080),
     PortConfig(protocol=PortProtocol.UDP, target_port=8000, published_port=30080),
 )
+PROTOCOLS = ("tcp", "udp", "sctp")
 
 
 def six(address: str) -> str:
@@ -72,7 +73,7 @@ class Ingress:
         leads elsewhere.
         """
         box = self.world.attach(
-            node, self.net, f"{address}/24", f"{six(address)}/64", out=True, mesh=("tcp", "udp")
+            node, self.net, f"{address}/24", f"{six(address)}/64", out=True, mesh=PROTOCOLS
         )
         box.call(service_traffic.answer, "0.0.0.0", word, port)
         box.call(service_traffic.answer, "::", word, port)
