@@ -176,9 +176,7 @@ def _published_ports() -> Layout:
     groups = {}
     sets = {}
     rules = [
-        # Ports published on 127.0.0.1 are for the host's processes. The container sees the host's
-        # address, and cannot reach what listens on the host's loopback addresses itself.
-        f"first iifgroup {DEVICE_GROUP} ip daddr 127.0.0.0/8 drop",
+        # To a container, clients on loopback have the host's address.
         f"leave oifgroup {DEVICE_GROUP} ip saddr 127.0.0.0/8 masquerade",
         f"leave oifgroup {DEVICE_GROUP} ip6 saddr ::1 masquerade",
         "first ct state != new accept",

@@ -170,6 +170,13 @@ class Repairs:
             return False
         return new_routes or new_underlay
 
+    async def _has_other_bridges(self) -> bool:
+        """Return whether the isolation of Docker's bridges may have to follow the host's links."""
+        try:
+            return await self._worker.call(lambda node: node.forwarding.isolation.is_outdated())
+        except SwarmError:
+            return True  # The update reports the error.
+
     async def _update_problem(self) -> None:
         try:
             problem = await self._worker.call(
@@ -300,6 +307,8 @@ class Repairs:
             steps.append(await self._check_place(HOST))
         elif Topic.FORWARDING in topics:
             steps.append(await self._check(lambda node: node.forwarding.repair()))
+        elif Topic.CONFIGURATION in topics and await self._has_other_bridges():
+            steps.append(await self._check(lambda node: node.forwarding.isolation.update()))
         if Topic.TUNNELS in topics:
             steps.append(await self._check(lambda node: node.senders.follow_host()))
         places: set[Place] = {*suspects.networks, *suspects.containers}

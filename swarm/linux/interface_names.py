@@ -5,7 +5,10 @@ from __future__ import annotations
 import re
 from typing import Final
 
-ENGINE_BRIDGE: Final = re.compile(r"br-[0-9a-f]{12}|docker_gwbridge|(docker|(cni-)?podman|cni)\d+")
+DOCKER_BRIDGE: Final = re.compile(r"br-[0-9a-f]{12}|docker_gwbridge|docker\d+")
+"""The full names of bridges that Docker creates."""
+
+ENGINE_BRIDGE: Final = re.compile(rf"{DOCKER_BRIDGE.pattern}|((cni-)?podman|cni)\d+")
 """The full names of bridges that Docker, Podman and CNI plugins create."""
 
 _OTHER_GUEST_INTERFACE: Final = re.compile(r"veth[0-9a-f]{7,8}|virbr\d+|ovmesh0|gw[0-9a-f]{12}")

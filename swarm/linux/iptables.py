@@ -20,6 +20,11 @@ FAMILIES: Final = {4: "ip", 6: "ip6"}
 HOOKS: Final = ("prerouting", "input", "forward", "output", "postrouting")
 """The netfilter hooks, in the order of the kernel's numbers for them."""
 
+ISOLATION_STAGE_1: Final = "DOCKER-ISOLATION-STAGE-1"
+"""Docker's chain that selects the packets which leave one of its bridges."""
+ISOLATION_STAGE_2: Final = "DOCKER-ISOLATION-STAGE-2"
+"""Docker's chain that drops packets to its bridges."""
+
 _TIMEOUT: Final = 20.0
 _LOCK_SECONDS: Final = "5"
 

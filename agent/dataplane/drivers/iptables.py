@@ -21,7 +21,7 @@ from swarm.contract import MESH_DEVICE
 from swarm.errors import HostError
 from swarm.linux.firewall import Rule, acts_as_policy
 from swarm.linux.firewall_reader import read_iptables_chain
-from swarm.linux.iptables import FAMILIES, legacy_state, run_iptables
+from swarm.linux.iptables import FAMILIES, ISOLATION_STAGE_2, legacy_state, run_iptables
 from swarm.linux.nftables import Nftables
 
 MATCHES: Final = tuple(
@@ -42,6 +42,19 @@ They are not the default, because some kernels lack the devgroup module.
 
 _CHAIN: Final = "FORWARD"
 _OURS: Final = {f"{match} -j ACCEPT": match for match in MATCHES + EXACT_MATCHES}
+_FROM_CONTAINERS: Final = (MATCHES[0], EXACT_MATCHES[0])
+
+OUTBOUND_ACCEPTS: Final = frozenset(f"{match} -j ACCEPT" for match in _FROM_CONTAINERS)
+"""The texts of the rules that accept the packets from outbound interfaces."""
+
+
+def isolation_text(match: str) -> str:
+    """Return the rule that closes Docker's bridges to some packets, except for published ports."""
+    return f"{match} -m conntrack ! --ctstate DNAT -j {ISOLATION_STAGE_2}"
+
+
+ISOLATING: Final = {isolation_text(match): match for match in _FROM_CONTAINERS}
+"""The matches of the rules of :mod:`agent.dataplane.drivers.docker_isolation`, by their texts."""
 
 
 def programs(version: int, nft: Nftables) -> Iterator[str]:
@@ -91,7 +104,7 @@ def _policy_index(program: str, rules: list[Rule]) -> int:
     """Return the index of a chain's trailing catch-all deny rules, or else the chain's length."""
     index = len(rules)
     for rule in reversed(rules):
-        if rule.text in _OURS:
+        if rule.text in _OURS or rule.text in ISOLATING:
             continue
         if not acts_as_policy(rule, partial(_rules_of_target, program)):
             break

@@ -10,7 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+import structlog
+
 from agent.dataplane.drivers import firewalld, iptables
+from agent.dataplane.host.bridge_isolation import BridgeIsolation
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.plan import firewall
 from agent.dataplane.plan.objects import (
@@ -27,12 +30,15 @@ from agent.dataplane.plan.objects import (
 )
 from swarm.errors import SwarmError
 
+log = structlog.get_logger(component="agent.dataplane")
+
 
 class ForwardingControl:
     """Switches the host's forwarding on and off."""
 
     def __init__(self, runner: PlanRunner) -> None:
         self._runner = runner
+        self.isolation = BridgeIsolation(runner)
         self._versions: frozenset[int] = frozenset()
         # IP versions that the host did not forward before, and the bridges that it had then.
         self._closed: frozenset[int] = frozenset()
@@ -65,6 +71,7 @@ class ForwardingControl:
             raise
         # An error in another firewall must not block containers. The next check reports it.
         self._runner.repair(FORWARDING, others, observed_others)
+        self.isolation.update()
 
     def disable(self) -> None:
         """Restore the original forwarding setting, unless our links or newer bridges need it."""
@@ -83,7 +90,10 @@ class ForwardingControl:
         else:
             removed = [item for item in observed.values() if not isinstance(item, HostForwarding)]
             removed += [HostForwarding(version=version) for version in self._closed]
+        failures = self.isolation.update(is_needed=False).failures
         self._runner.apply(FORWARDING, {}, keyed(removed))
+        if failures:
+            log.warning("isolation.not_removed", reason=failures[0])
 
     def remove_leftovers(self) -> None:
         """Disable forwarding if an earlier agent was killed before it could."""
@@ -96,7 +106,7 @@ class ForwardingControl:
             return CheckResult()
         wanted = self.objects()
         observed = self._runner.kernel.observe(FORWARDING, wanted)
-        return self._runner.repair(FORWARDING, wanted, observed)
+        return self._runner.repair(FORWARDING, wanted, observed) + self.isolation.update()
 
     def _recall(self) -> None:
         """Recover the host's original forwarding state from our nftables table."""

@@ -15,6 +15,7 @@ import structlog
 from agent.dataplane.drivers import (
     announcements,
     container,
+    docker_isolation,
     firewalld,
     forwarding,
     ipsec,
@@ -197,6 +198,8 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
         forwarding.enable(item.version, on=isinstance(operation, Put))
     elif isinstance(item, objects.AcceptRule):
         iptables.change(item, put=isinstance(operation, Put))
+    elif isinstance(item, objects.IsolationRule):
+        docker_isolation.change(item, put=isinstance(operation, Put))
     elif isinstance(item, objects.TrustedInterface):
         firewalld.change(item, put=isinstance(operation, Put))
     elif not isinstance(operation, Put):

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 
 from agent.dataplane.drivers import (
     bridge_filter,
+    docker_isolation,
     esp_socket,
     firewalld,
     foreign_tunnels,
@@ -20,6 +21,7 @@ from agent.dataplane.drivers import (
     iptables,
     reservations,
 )
+from agent.dataplane.drivers.docker_isolation import DockerIsolation
 from agent.dataplane.drivers.host_ipsec import HostPolicy
 from agent.dataplane.kernel import compat_fast_path, executor, features, ipsec_errors, observer
 from agent.dataplane.kernel.path_probe import ProbeDevice
@@ -371,6 +373,11 @@ class Kernel:
         """Return the iptables programs (legacy or nft) that the host uses for an IP version."""
         with self._inside(HOST_SCOPE):
             return list(iptables.programs(version, self._nft(HOST_SCOPE)))
+
+    def docker_isolation(self, version: int) -> list[DockerIsolation]:
+        """Return the state of the chains that isolate Docker's bridges in an IP version."""
+        with self._inside(HOST_SCOPE):
+            return list(docker_isolation.read(version, self._nft(HOST_SCOPE)))
 
     def has_firewalld(self) -> bool:
         """Return whether firewalld filters the host's forwarded packets."""

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from agent.dataplane.drivers import container, firewalld, forwarding, ipsec, iptables, unmanaged
 from agent.dataplane.names import (
     BRIDGE,
+    BRIDGES_TABLE,
     BROADCAST_MAC,
     DEFAULT_MAC,
     DEVICE_GROUP,
@@ -28,6 +29,7 @@ from agent.dataplane.plan import objects
 from agent.dataplane.plan.objects import (
     ENCRYPTION,
     FORWARDING,
+    ISOLATION,
     MESH,
     OUTBOUND,
     TUNNEL,
@@ -58,6 +60,7 @@ _TABLES = {
     TUNNEL: (("inet", TUNNEL_TABLE),),
     OUTBOUND: (("inet", TABLE),),
     FORWARDING: (("inet", FORWARD_TABLE),),
+    ISOLATION: (("ip6", BRIDGES_TABLE),),
     ENCRYPTION: (("inet", IPSEC_TABLE), ("netdev", IPSEC_TABLE)),
 }
 _ROUTER_TABLES = (
@@ -98,7 +101,7 @@ def observe(
         for program in {rule.program for rule in rules}:
             observed += iptables.observe(program)
         observed += firewalld.observe(nft)
-    elif scope != TUNNEL:
+    elif scope not in {TUNNEL, ISOLATION}:
         prefixes = (OUTBOUND_PREFIX,) if scope == OUTBOUND else _ROUTER_LINKS
         with RouteSocket() as netlink:
             # The host's own interfaces may have similar names.

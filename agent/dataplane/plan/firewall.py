@@ -6,6 +6,7 @@ table                  namespace    purpose
 ``overswarm``          each router  forwarding, and protection against spoofed addresses
 ``overswarm``          host         outbound access of containers
 ``overswarm-forward``  host         blocks other traffic on a host that did not forward before
+``overswarm-bridges``  host         closes Docker's bridges to containers' outbound IPv6
 =====================  ===========  ==========================================================
 
 The neighbouring modules ``multicast``, ``tunnel_rules``, ``ipsec_rules`` and ``mesh_task_rules``
@@ -25,7 +26,14 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 from agent import nft
-from agent.dataplane.names import DEVICE_GROUP, FORWARD_TABLE, PORT_PREFIX, TABLE, VXLAN_PREFIX
+from agent.dataplane.names import (
+    BRIDGES_TABLE,
+    DEVICE_GROUP,
+    FORWARD_TABLE,
+    PORT_PREFIX,
+    TABLE,
+    VXLAN_PREFIX,
+)
 from agent.dataplane.plan import ttl_rules
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.table import Chain, change_commands, delete_commands, replace_commands, set_command
@@ -156,9 +164,12 @@ def outbound_table(port: int) -> PlannedTable:
     # This includes traffic to another container's published port: replies must pass the host.
     masquerade = (f"{from_container} masquerade",)
     guard = (
-        f"{from_container} fib saddr . iif oif missing drop",
+        f"iifgroup != {DEVICE_GROUP} accept",
+        "fib saddr . iif oif missing drop",
+        # Ports on a loopback address are for the host's processes, whoever has published them.
+        "ip daddr 127.0.0.0/8 drop",
         # These packets would leave with this node's address, which other nodes trust.
-        f"{from_container} udp dport {port} drop",
+        f"udp dport {port} drop",
     )
     chains = {
         "guard": Chain("prerouting priority -300", guard),
@@ -166,6 +177,24 @@ def outbound_table(port: int) -> PlannedTable:
         "postrouting": Chain("postrouting priority 100", masquerade, "nat"),
     }
     return build_table("inet", TABLE, chains)
+
+
+def bridges_table() -> PlannedTable:
+    """Return the table that refuses containers' IPv6 connections to Docker's bridges.
+
+    The set "open" lists the host's other bridges, so a new one is closed until the agent has seen
+    it. See :mod:`agent.dataplane.host.bridge_isolation`.
+    """
+    to_docker = f'iifgroup {DEVICE_GROUP} meta oifkind "bridge" oifname != @open'
+    # An error lets clients fall back to IPv4 at once.
+    refuse = f"{to_docker} ct status & dnat == 0 reject with icmpv6 type admin-prohibited"
+    forward = Chain("forward priority 0", (refuse,))
+    return build_table("ip6", BRIDGES_TABLE, {"forward": forward}, sets={"open": "ifname"})
+
+
+def open_bridge(name: str) -> SetElement:
+    """Return the set element for a bridge that is not Docker's."""
+    return SetElement(family="ip6", table=BRIDGES_TABLE, set="open", value=name)
 
 
 _CLOSED: Final = {4: "closed", 6: "closed6"}
@@ -219,7 +248,8 @@ def command(item: PlannedTable | SetElement, *, put: bool, replaces: bool = Fals
         if put and item.previous is not None:
             return "\n".join(change_commands(item.previous, table, {}, {}))
         return "\n".join(replace_commands(table, {}) if put else delete_commands(table.name))
-    value = f'"{item.value}"' if item.table == FORWARD_TABLE else item.value  # an interface name
+    is_interface = item.table in {FORWARD_TABLE, BRIDGES_TABLE}
+    value = f'"{item.value}"' if is_interface else item.value
     where = f"element {item.family} {item.table} {item.set}"
     entry = f"{value} : {item.data}" if item.data else value
     add = f"add {where} {{ {entry} }}"

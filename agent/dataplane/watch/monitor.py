@@ -386,7 +386,7 @@ def _decode_nftables(
         subscription.pending.clear()
     elif names.TABLE.encode() in data:  # the names of all our tables begin with it
         subscription.pending.add(Topic.ANYTHING)
-    elif b"FORWARD" in data:  # the chains of iptables and firewalld
+    elif b"FORWARD" in data or b"DOCKER-ISOLATION" in data:  # chains of iptables and firewalld
         subscription.pending.add(Topic.FORWARDING)
 
 

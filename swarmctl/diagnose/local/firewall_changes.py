@@ -14,6 +14,7 @@ from typing import Final
 
 from swarm.contract import MESH_DEVICE
 from swarm.linux.firewall import ACCEPT, DROP, RETURN, UNKNOWN, Filter, Packet, Rule, acts_as_policy
+from swarm.linux.iptables import ISOLATION_STAGE_2
 from swarm.reports.mesh import MESH_ADDRESSES
 from swarmctl.diagnose.check import Check, warning
 from swarmctl.diagnose.health.compat_checks import bypassed_allowlist
@@ -73,7 +74,9 @@ def _drop_after_dockers_chains(table: Filter, flow: _Flow) -> Iterator[Check]:
     Docker accepts its packets right after DOCKER-USER. The agent does so at the end of FORWARD.
     """
     forward = table.chains.get("FORWARD", ())
-    dockers = [rule.position for rule in forward if rule.target.startswith("DOCKER")]
+    jumps = [rule for rule in forward if rule.target.startswith("DOCKER")]
+    # The jump to the second stage is the agent's.
+    dockers = [rule.position for rule in jumps if rule.target != ISOLATION_STAGE_2]
     if not dockers:
         return
     reached = table.walk(flow.ours)

@@ -24,6 +24,7 @@ from agent.dataplane.model import (
 from agent.dataplane.plan.objects import (
     ENCRYPTION,
     FORWARDING,
+    ISOLATION,
     MESH,
     OUTBOUND,
     TUNNEL,
@@ -59,7 +60,7 @@ class FakeKernel:
 
     def __init__(self) -> None:
         self.scopes: dict[str, dict[Key, KernelObject]] = {
-            scope: {} for scope in (TUNNEL, OUTBOUND, FORWARDING, ENCRYPTION, MESH)
+            scope: {} for scope in (TUNNEL, OUTBOUND, FORWARDING, ISOLATION, ENCRYPTION, MESH)
         }
         self.bridge_names: set[str] = set()
         self.firewalld = False
@@ -126,6 +127,9 @@ class FakeKernel:
 
     def iptables_programs(self, version: int) -> list[str]:
         return [{4: "iptables-nft", 6: "ip6tables-nft"}[version]] * (version in self.filtered)
+
+    def docker_isolation(self, version: int) -> list:
+        return []
 
     def has_firewalld(self) -> bool:
         return self.firewalld

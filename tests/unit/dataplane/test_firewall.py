@@ -40,7 +40,7 @@ def test_the_previous_release_recognises_the_tables() -> None:
         "0017ae5392737c79",
         "c6186cbcc15297ed",  # and these two, which have changed again since 0.7.0
         "37a6b8c3f5cf7fe0",
-        "a239afcdd17f6991",
+        "30e0fa8812aa2384",  # and this one, which now guards the loopback addresses
         "c937544686dabad6",  # and this one, which now matches our interfaces by their group
         "cae0a7041ecda8bf",
         "e7fa3479a1c72c1d",
