@@ -21,7 +21,7 @@ from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.submit import Submitter, create_prerequisites
 from swarmctl.cli.deploy.validation import validate
-from swarmctl.cli.services.commands import send_update
+from swarmctl.cli.services.commands import send_update, set_replicas
 from swarmctl.deploy.model import ClusterState, FileName, Project
 from swarmctl.deploy.plan import Action, plan
 from swarmctl.deploy.translate import complete, translate
@@ -128,7 +128,7 @@ async def site(swarm, api):
     ],
 )
 async def test_rollbacks_undo_the_last_deployment_that_changed_something(
-    site, deployments, restored
+    site, capsys, deployments, restored
 ):
     """Each digit is the version of one service."""
 
@@ -143,6 +143,23 @@ async def test_rollbacks_undo_the_last_deployment_that_changed_something(
         return result
 
     assert await asyncio.to_thread(deploy_and_roll_back) == restored
+    keeps_db = restored[0] == "2"
+    assert ("shop_db keeps its spec, because" in capsys.readouterr().err) == keeps_db
+
+
+async def test_a_rollback_says_that_it_undoes_more_than_a_scaling(site, capsys):
+    def roll_back():
+        site.submit({"web": {"hostname": "1"}})
+        site.submit({"web": {"hostname": "2"}})  # No scheduler runs, so this never ends.
+        service = site.api.get("/services/shop_web")
+        set_replicas(service["Spec"], 2)
+        send_update(site.api, service)
+        send_update(site.api, site.api.get("/services/shop_web"), rollback="previous")
+        return site.state().services["shop_web"].spec
+
+    spec = await asyncio.to_thread(roll_back)
+    assert (spec.task.container.hostname, spec.replicated.replicas) == ("1", 2)
+    assert "Docker Swarm would undo only the last change" in capsys.readouterr().err
 
 
 def subnets(*texts):

@@ -12,7 +12,7 @@ from manager.cluster.rollback_targets import supersede_target
 from manager.cluster.runtime_spec import files_of
 from manager.cluster.services import roll_back_service
 from swarm.contract import SCHEDULE_LABEL
-from swarm.model import TaskState
+from swarm.model import RollbackTarget, TaskState
 from swarm.settings.addressing import DISCOVERY
 from swarm.settings.policy import STACK_LABEL
 
@@ -51,6 +51,7 @@ def test_a_rollback_undoes_exactly_the_last_deployment(world, mode, replicas, ch
         deploy(world, in_stack(world.spec("web", mode, replicas)) if changes_service else spec)
         world.run(30)
         deployed.append(web(world).spec)
+    assert web(world).rollback_target is RollbackTarget.LAST_UPDATE  # New files are a change.
     assert (roll_back(world), web(world).spec) == ([b"2", b"2"], deployed[1])
 
 
