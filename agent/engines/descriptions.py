@@ -10,11 +10,7 @@ import structlog
 
 from agent.networks.attachment import MAX_ALIASES, MAX_LINKS, MAX_NAME
 from swarm.contract import SHORT_ID
-from swarm.docker.containers import (
-    EndpointJson,
-    InspectedContainer,
-    endpoints_of,
-)
+from swarm.docker.containers import EndpointJson, InspectedContainer, endpoints_of
 from swarm.settings.policy import OUTBOUND
 
 log = structlog.get_logger(component="engines")

@@ -29,11 +29,7 @@ from swarm.contract import TASK_LABEL
 from swarm.docker import process, reloads
 from swarm.docker.address_pools import Pool, count_assignable
 from swarm.docker.client import Engine, EngineError
-from swarm.docker.containers import (
-    InspectedContainer,
-    ListedContainer,
-    endpoints_of,
-)
+from swarm.docker.containers import InspectedContainer, ListedContainer, endpoints_of
 from swarm.errors import HostError, SwarmError, UnavailableError
 from swarm.model import Driver, IPAMOptions, Network, NodeDescription
 from swarm.reports.problems import Problem

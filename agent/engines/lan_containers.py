@@ -28,12 +28,7 @@ from agent.networks.attachment import names_of_task
 from agent.session.service import Session
 from swarm.contract import SHORT_ID, TASK_LABEL
 from swarm.docker.client import EngineError
-from swarm.docker.containers import (
-    EndpointJson,
-    InspectedContainer,
-    endpoints_of,
-    sandbox_of,
-)
+from swarm.docker.containers import EndpointJson, InspectedContainer, endpoints_of, sandbox_of
 from swarm.errors import SwarmError
 from swarm.linux.netns import netns_exists
 from swarm.linux.peers import below

@@ -20,9 +20,7 @@ from agent.networks.network import is_overlay, overlay_network
 from agent.watched import Watched, wait_for
 from swarm.contract import PREDEFINED_LABEL
 from swarm.docker.client import EngineError
-from swarm.docker.containers import (
-    endpoints_of,
-)
+from swarm.docker.containers import endpoints_of
 from swarm.docker.network_copies import copy_name, original_name
 from swarm.errors import ConflictError, HostError, SwarmError
 from swarm.model import Annotations, Network, NetworkAttachment, NetworkSpec

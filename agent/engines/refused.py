@@ -27,12 +27,7 @@ from agent.networks import NetworksGate
 from agent.watched import wait_for
 from swarm.contract import BLANK_OPTION
 from swarm.docker.client import EngineError
-from swarm.docker.containers import (
-    EndpointJson,
-    InspectedContainer,
-    endpoints_of,
-    sandbox_of,
-)
+from swarm.docker.containers import EndpointJson, InspectedContainer, endpoints_of, sandbox_of
 from swarm.errors import SwarmError
 
 UNDO_DELAY: Final = 2.0

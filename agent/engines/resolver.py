@@ -18,10 +18,7 @@ from agent.dns.bypass import Bypass, DirectServer
 from agent.engines.docker import INSPECT_SECONDS, PING_SECONDS, Docker
 from agent.engines.plugin import NAME
 from swarm.docker import process
-from swarm.docker.containers import (
-    InspectedContainer,
-    endpoints_of,
-)
+from swarm.docker.containers import InspectedContainer, endpoints_of
 from swarm.errors import SwarmError
 from swarm.util.disk import on_disk
 

@@ -23,10 +23,7 @@ import structlog
 from agent.engines.busy import skipping_busy
 from agent.engines.plugin import NAME
 from agent.session.service import Session
-from swarm.docker.containers import (
-    InspectedContainer,
-    endpoints_of,
-)
+from swarm.docker.containers import InspectedContainer, endpoints_of
 from swarm.errors import SwarmError
 from swarm.util.backoff import Backoff
 

@@ -16,11 +16,7 @@ import structlog
 from agent.engines.docker import Docker
 from swarm.contract import KEPT_MAC_OPTION
 from swarm.docker.client import EngineError
-from swarm.docker.containers import (
-    ContainerJson,
-    EndpointJson,
-    endpoints_of,
-)
+from swarm.docker.containers import ContainerJson, EndpointJson, endpoints_of
 
 NOT_RUNNING: Final = ("created", "exited", "restarting")
 

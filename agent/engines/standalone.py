@@ -18,9 +18,7 @@ from agent.engines.host import HostEngine
 from agent.engines.inspections import Inspections
 from agent.networks import NetworksGate
 from swarm.docker.client import EngineError
-from swarm.docker.containers import (
-    endpoints_of,
-)
+from swarm.docker.containers import endpoints_of
 from swarm.errors import InvalidArgumentError, SwarmError
 
 CONNECT_PAUSE: Final = 0.05

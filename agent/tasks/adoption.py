@@ -23,9 +23,7 @@ from agent.tasks.podman_wiring import PodmanWiring
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DOCKER_SOCKET, FORMER_MANAGER_LABEL, REPLACE_SUFFIX, USER_AGENT
 from swarm.docker.client import Engine, EngineError
-from swarm.docker.containers import (
-    endpoints_of,
-)
+from swarm.docker.containers import endpoints_of
 from swarm.errors import SwarmError
 from swarm.model import NodeRole, TaskState
 from swarm.settings.stop_grace import stop_grace_of

@@ -23,11 +23,7 @@ from agent.tasks.holdup import HoldupWatch
 from swarm import specs
 from swarm.contract import SHORT_ID, TASK_LABEL
 from swarm.docker.client import EngineError
-from swarm.docker.containers import (
-    InspectedContainer,
-    PortBindingJson,
-    ports_of,
-)
+from swarm.docker.containers import InspectedContainer, PortBindingJson, ports_of
 from swarm.errors import UnavailableError
 from swarm.model import PortConfig, PortProtocol, PublishMode, Task
 

@@ -13,10 +13,7 @@ from typing import Final
 
 from swarm.contract import REPLACE_SUFFIX
 from swarm.docker.client import EngineError
-from swarm.docker.containers import (
-    ListedContainer,
-    endpoints_of,
-)
+from swarm.docker.containers import ListedContainer, endpoints_of
 from swarm.errors import DeadlineError, HostError
 from swarmctl.migrate import leftovers, network_ids, stopped
 from swarmctl.migrate.dockerd import Config, Dockerd

@@ -11,11 +11,7 @@ from typing import Any, Final
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.contract import DERIVED_MAC_OPTION, TASK_LABEL
 from swarm.docker.client import EngineError
-from swarm.docker.containers import (
-    EndpointJson,
-    InspectedContainer,
-    endpoints_of,
-)
+from swarm.docker.containers import EndpointJson, InspectedContainer, endpoints_of
 from swarm.errors import DeadlineError, HostError
 from swarm.util.files import read_json
 from swarmctl.migrate.docker import Docker

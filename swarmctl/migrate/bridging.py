@@ -13,10 +13,7 @@ from dataclasses import replace
 
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.contract import LAYER2_OPTION, TASK_LABEL
-from swarm.docker.containers import (
-    InspectedContainer,
-    endpoints_of,
-)
+from swarm.docker.containers import InspectedContainer, endpoints_of
 from swarm.docker.network_choice import NetworkChoice, has_net_admin
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.reports.migration import Code

@@ -13,9 +13,7 @@ from typing import Any, Final
 from swarm.contract import DOCKER_SOCKET, RUN_DIR
 from swarm.docker.activation import users_command
 from swarm.docker.client import Engine, EngineError
-from swarm.docker.containers import (
-    InspectedContainer,
-)
+from swarm.docker.containers import InspectedContainer
 from swarm.errors import InvalidArgumentError, UnavailableError
 
 DEFAULT_SOCKET: Final = "/run/docker.sock"

@@ -10,12 +10,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from swarm.contract import TASK_LABEL
-from swarm.docker.containers import (
-    InspectedContainer,
-    endpoints_of,
-    ports_of,
-    sandbox_of,
-)
+from swarm.docker.containers import InspectedContainer, endpoints_of, ports_of, sandbox_of
 from swarm.model import Service, Task, TaskState
 from swarmctl.migrate.docker import Docker
 

@@ -15,10 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarm.contract import TASK_LABEL
-from swarm.docker.containers import (
-    InspectedContainer,
-    endpoints_of,
-)
+from swarm.docker.containers import InspectedContainer, endpoints_of
 from swarm.docker.network_copies import ENGINE_DRIVER
 from swarm.reports.migration import Code
 from swarm.util.files import read_json, write_json

@@ -12,11 +12,7 @@ import re
 from dataclasses import replace
 from typing import Final
 
-from swarm.docker.containers import (
-    ContainerJson,
-    ListedContainer,
-    endpoints_of,
-)
+from swarm.docker.containers import ContainerJson, ListedContainer, endpoints_of
 from swarm.docker.convert import Json, fields
 from swarm.docker.network_copies import original_name
 from swarmctl.engineapi.errors import RefusedError, not_found

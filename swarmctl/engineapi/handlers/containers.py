@@ -13,11 +13,7 @@ from typing import Final
 from urllib.parse import quote, urlencode
 
 from swarm.contract import KEPT_MAC_OPTION, TASK_LABEL
-from swarm.docker.containers import (
-    ContainerJson,
-    EndpointJson,
-    endpoints_of,
-)
+from swarm.docker.containers import ContainerJson, EndpointJson, endpoints_of
 from swarm.docker.convert import Json, fields
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.handlers.connections import drop_swarm_id, has_swarm_id

@@ -21,10 +21,7 @@ from swarmctl.engineapi.handlers.networks import shown_ids
 from swarmctl.engineapi.networking.references import engine_names
 from swarmctl.engineapi.parameters import format_filters
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.upstream.engine_state import (
-    EngineDownError,
-    EngineFacts,
-)
+from swarmctl.engineapi.upstream.engine_state import EngineDownError, EngineFacts
 
 RETRY_SECONDS: Final = 1.0
 

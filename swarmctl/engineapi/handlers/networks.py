@@ -49,9 +49,7 @@ from swarmctl.engineapi.specs.objects import (
 )
 from swarmctl.engineapi.specs.rollbacks import note_network_list
 from swarmctl.engineapi.transport.responses import Response, answer
-from swarmctl.engineapi.upstream.engine_state import (
-    EngineDownError,
-)
+from swarmctl.engineapi.upstream.engine_state import EngineDownError
 from swarmctl.engineapi.versions import translate_network
 from swarmctl.warnings.spec_warnings import network_warnings
 

@@ -15,11 +15,7 @@ from typing import Final
 from urllib.parse import quote
 
 from swarm.docker.client import EngineError
-from swarm.docker.containers import (
-    InspectedContainer,
-    ListedContainer,
-    endpoints_of,
-)
+from swarm.docker.containers import InspectedContainer, ListedContainer, endpoints_of
 from swarm.docker.convert import Json
 from swarm.docker.interface_names import NAME_OPTION, temporary_prefix
 from swarm.docker.process import answering_process
@@ -27,9 +23,7 @@ from swarm.errors import HostError
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.transport.responses import JSON_TYPE, Response, StreamResponse, Write
 from swarmctl.engineapi.upstream.containers import find_container
-from swarmctl.engineapi.upstream.engine_state import (
-    EngineDownError,
-)
+from swarmctl.engineapi.upstream.engine_state import EngineDownError
 
 PING_SECONDS: Final = 10.0
 """Timeout for finding the engine's process. Without it, samples are passed on unchanged."""

@@ -15,10 +15,7 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.specs.objects import cluster_json
 from swarmctl.engineapi.transport.responses import Response, answer
-from swarmctl.engineapi.upstream.engine_state import (
-    EngineDownError,
-    EngineState,
-)
+from swarmctl.engineapi.upstream.engine_state import EngineDownError, EngineState
 from swarmctl.engineapi.versions import MIN_VERSION, text
 from swarmctl.warnings.raft_settings import ineffective_settings
 

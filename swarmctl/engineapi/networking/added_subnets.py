@@ -12,10 +12,7 @@ from collections.abc import Iterable, Sequence
 from ipaddress import ip_address, ip_network
 from typing import Final
 
-from swarm.docker.containers import (
-    ContainerJson,
-    endpoints_of,
-)
+from swarm.docker.containers import ContainerJson, endpoints_of
 from swarm.docker.convert import Json, fields
 from swarm.docker.network_copies import ENGINE_DRIVER, original_name
 from swarm.util.ip import IPAddress

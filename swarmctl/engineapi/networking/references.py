@@ -18,9 +18,7 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.networking.known_networks import KnownNetworks, known_networks
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.specs.objects import is_node_local
-from swarmctl.engineapi.upstream.engine_state import (
-    EngineDownError,
-)
+from swarmctl.engineapi.upstream.engine_state import EngineDownError
 
 _FULL_ID: Final = re.compile(r"[0-9a-z]{25}|[0-9a-f]{64}")
 
