@@ -21,6 +21,7 @@ from typing import Final
 from agent.dataplane.names import RESPONDER_PORT, RESPONDER_VNI
 from agent.dataplane.plan.objects import ProxyNeighbour
 from agent.dataplane.plan.probe_packet import VXLAN_FLAGS
+from agent.linux import sysctl
 
 _VXLAN_HEADER: Final = struct.pack("!II", VXLAN_FLAGS, RESPONDER_VNI << 8)
 _ARP_REPLY: Final = bytes.fromhex("0806 0001 0800 06 04 0002")  # from the Ethernet type on
@@ -34,16 +35,27 @@ def send(neighbours: Collection[ProxyNeighbour]) -> None:
     """Announce addresses in the router whose namespace the calling thread is in."""
     if not neighbours:
         return
+    # The containers have inherited the same setting from the host.
+    drops_gratuitous = any(
+        sysctl.read(f"net/ipv4/conf/{scope}/drop_gratuitous_arp") == "1"
+        for scope in ("all", "default")
+    )
+    arp = _unaddressed_arp if drops_gratuitous else _gratuitous_arp
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for neighbour in neighbours:
             mac = bytes.fromhex(neighbour.mac.replace(":", ""))
-            build = _gratuitous_arp if neighbour.ip.version == 4 else _advertisement
+            build = arp if neighbour.ip.version == 4 else _advertisement
             frame = build(neighbour.ip.packed, mac)
             sock.sendto(_VXLAN_HEADER + frame, ("127.0.0.1", RESPONDER_PORT))
 
 
 def _gratuitous_arp(ip: bytes, mac: bytes) -> bytes:
     return b"\xff" * 6 + mac + _ARP_REPLY + mac + ip + mac + ip
+
+
+def _unaddressed_arp(ip: bytes, mac: bytes) -> bytes:
+    """Build an ARP reply to nobody. It only replaces entries older than ``locktime``, a second."""
+    return b"\xff" * 6 + mac + _ARP_REPLY + mac + ip + bytes(len(mac + ip))
 
 
 def _advertisement(ip: bytes, mac: bytes) -> bytes:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 from support.namespaces import service_traffic
 from support.namespaces.ingress import CLIENT, Ingress
@@ -59,6 +61,22 @@ def test_a_router_undoes_inherited_restrictions_on_old_and_new_ports(world):
     new = world.attach(host, net, "10.0.1.3/24")
     assert old.ping("10.0.1.1")
     assert new.ping("10.0.1.1")
+
+
+@pytest.mark.long
+def test_a_new_mac_is_announced_to_containers_that_drop_gratuitous_arp(world):
+    net = network_of(l2=True)
+    host, _ = world.pair(net, planes=1)
+    box = world.attach(host, net, "10.0.1.2/24")
+    inherited = "echo 1 > /proc/sys/net/ipv4/conf/all/drop_gratuitous_arp"
+    host.in_router(net, inherited)
+    host.restart()
+    host.plane.reconcile(world.wanted(host, net))
+    box.sh(inherited)
+    box.sh("ip neigh add 10.0.1.3 dev eth0 lladdr 06:00:00:00:00:01 nud stale")
+    time.sleep(1.1)  # the kernel's locktime
+    world.attach(host, net, "10.0.1.3/24")
+    eventually(lambda: "02:42:0a:00:01:03" in box.sh("ip neigh"), True, seconds=10)
 
 
 @pytest.mark.long
