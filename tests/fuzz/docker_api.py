@@ -144,7 +144,7 @@ def request(data: bytes) -> None:
 
     headers = [(b"X-Registry-Auth", name.encode())]
     sent: Any = SimpleNamespace(
-        head=Head(method, path, "", headers), query=query, read_body=read_body
+        head=Head(method, path, "", headers), query=query, position={}, read_body=read_body
     )
     call = partial(
         Call,
