@@ -82,11 +82,13 @@ class Holdup:
 
     Attributes:
         cause: a message for users that names the container.
+        is_exit_missed: the engine answers, but has not noticed that the process has ended.
         seconds: how long ago it was noticed.
     """
 
     progress: Progress
     cause: str
+    is_exit_missed: bool
     seconds: float
 
     @property

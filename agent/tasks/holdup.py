@@ -2,6 +2,9 @@
 
 The process says whether a task still runs, but only the engine says how it has ended. So a
 replacement waits only for the process, and a decision about the outcome waits for the engine.
+
+If a process exits while containerd restarts, Docker shows it as running forever. A signal would end
+that, but Docker then records the exit code 0, whatever it was.
 """
 
 from __future__ import annotations
@@ -11,13 +14,11 @@ import contextlib
 from collections.abc import AsyncGenerator, Callable
 from typing import Final
 
-from agent.engines.busy import SLOW_CALL
 from agent.engines.host import HostEngine
 from agent.lifecycle.supervision import first_of
 from agent.runtime.watcher import Condition
 from agent.tasks.container import Holdup, Progress
 from swarm.contract import SHORT_ID
-from swarm.errors import SwarmError
 
 POLL: Final = 1.0
 """Seconds between two looks at a container that is held up."""
@@ -47,18 +48,6 @@ class HoldupWatch:
                     yield holdup
             yield None
 
-    async def _remind_engine(self, container_id: str) -> None:
-        """Send a harmless signal, so that the engine finds the process gone and gets its exit code.
-
-        If a process exits while containerd restarts, Docker otherwise shows it as running forever.
-
-        Source: moby ``daemon/kill.go``, ``killWithSignal``.
-        """
-        path = f"/containers/{container_id}/kill"
-        with contextlib.suppress(SwarmError):  # It has just noticed, or is busy.
-            await self._engine.call("POST", path, query={"signal": "CONT"}, timeout=SLOW_CALL)
-        self._engine.busy.probe(container_id)
-
     async def _describe(self, container_id: str) -> AsyncGenerator[Holdup]:
         engine = self._engine
         loop = asyncio.get_running_loop()
@@ -67,9 +56,6 @@ class HoldupWatch:
         # The process may be one that the engine has never described, as after a restart.
         process = await asyncio.to_thread(engine.parts.processes.find, container_id)
         try:
-            has_exited = not process and engine.watcher.condition(container_id) is Condition.ENDED
-            if has_exited and first is None:
-                await self._remind_engine(container_id)
             while engine.is_up and (busy := engine.busy.get(container_id)) is first:
                 condition = engine.watcher.condition(container_id)
                 if busy is not None and busy.is_unstarted:
@@ -86,7 +72,10 @@ class HoldupWatch:
                     f"container {container_id[:SHORT_ID]} has ended, but its engine has not noticed"
                 )
                 yield Holdup(
-                    progress=progress, cause=str(busy or missed), seconds=loop.time() - began
+                    progress=progress,
+                    cause=str(busy or missed),
+                    is_exit_missed=busy is None,
+                    seconds=loop.time() - began,
                 )
                 await asyncio.sleep(POLL)
         finally:

@@ -51,7 +51,7 @@ from agent.tasks.status import (
     unhealthy_error,
 )
 from agent.tasks.stop_signal import StopSignal
-from agent.tasks.timing import TaskTiming
+from agent.tasks.timing import MISSED_EXIT_SECONDS, TaskTiming
 from agent.watched import Changes, next_poll
 from swarm.contract import SHORT_ID
 from swarm.errors import InvariantError, SwarmError, UnavailableError
@@ -271,12 +271,19 @@ class ServiceTask:
         if holdup.seconds >= self._timing.patience:
             if is_stopping and (not self._may_start_late or self._is_late_start_harmless()):
                 raise ContainerLostError(holdup.cause)
-            if holdup.has_ended and not needs_exit_code(self.task, self._reporter.state):
+            if holdup.has_ended and not self._awaits_exit_code(holdup):
                 raise UnreportedExitError(holdup.cause)
         if holdup.has_ended:
             self._reporter.report_wait(f"waiting for its exit code: {holdup.cause}")
         elif is_stopping or self._reporter.state is not TaskState.RUNNING:
             self._reporter.report_wait(holdup.cause, has_process=not self._may_start_late)
+
+    def _awaits_exit_code(self, holdup: Holdup) -> bool:
+        """Return whether to keep waiting. Only a job does so for a code that may never come."""
+        is_lost = holdup.is_exit_missed and holdup.seconds >= MISSED_EXIT_SECONDS
+        if is_lost and self.task.job_iteration is None:
+            return False
+        return needs_exit_code(self.task, self._reporter.state)
 
     @property
     def _may_start_late(self) -> bool:

@@ -10,6 +10,9 @@ from swarm.settings.stop_grace import STOP_GRACE
 PATIENCE: Final = 20.0
 """Seconds for which a known holdup of the engine may delay a task's replacement."""
 
+MISSED_EXIT_SECONDS: Final = 60.0
+"""Seconds after which the code of an exit that the engine has missed counts as lost."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskTiming:

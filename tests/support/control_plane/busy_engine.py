@@ -21,6 +21,8 @@ def job_meets_busy_engine(world, step=None, restarts=None, mode=None):
     rng = world.rng
     step = step or rng.choice((*START_STEPS, *EXIT_STEPS))
     mode = mode or rng.choice(("job", "replicated"))
+    if step == "notice":  # Other tasks do not wait long for an exit that the engine has missed.
+        mode = "job"
     host = faults.busy_worker(world)
     host.engine.job_ms = rng.choice((300, 8000) if step == "notice" else (1, 300, 8000))
     with _blocking(world, host, step):
@@ -31,6 +33,7 @@ def job_meets_busy_engine(world, step=None, restarts=None, mode=None):
         _require_reason(world, host)
         _require_others_go_on(world, host)
         world.run(rng.choice((0, 45, 45, 45, 320 if step == "mount" else 90)))
+        assert len(world.rules.starts_of(VICTIM)) <= 1, rules.JOB_REPEATED
     world.require_within(
         rules.NODES, lambda: world.tasks(VICTIM, TaskState.COMPLETE), rules.ENDLESS_WAIT
     )

@@ -102,8 +102,6 @@ class Dockerd:
                 return self._list(json.loads(query["filters"]))
             case "POST", "containers", "create":
                 return await self._create(body, query["name"])
-            case "POST", "containers", _, "kill" if query == {"signal": "CONT"}:
-                return None
             case _, "containers", container_id, *action:
                 if container_id not in self.containers:
                     raise EngineError(404, f"No such container: {container_id}")
