@@ -24,6 +24,9 @@ BLOCK_SECONDS = 55
 
 JOB, BYSTANDER = "blocked", "bystander"
 
+_plugins = ExitStack()
+"""Keeps the volume plugins until the run ends, because dockerd asks each about every volume."""
+
 
 class HeldUpError(Exception):
     """A job has not run exactly once, or has held up another task."""
@@ -32,10 +35,10 @@ class HeldUpError(Exception):
 @contextmanager
 def block(step: str, bed: Testbed, host: str) -> Iterator[None]:
     engine = bed.engines[host]
-    with TemporaryDirectory() as folder, ExitStack() as stack:
+    with TemporaryDirectory() as folder:
         runs = Path(folder, "runs")
         script = "echo run >>/data/runs; sleep 5"
-        volume = stack.enter_context(slow_volume(engine, folder, step.title()))
+        volume = _plugins.enter_context(slow_volume(engine, folder, step.title()))
         with stalled_collector(engine) as log_flags:
             if step == "log":
                 _create(bed, host, JOB, f"{FLOOD} & {script}", volume.flag, *log_flags)

@@ -132,6 +132,33 @@ def test_it_finds_a_stop_that_the_scheduler_has_not_ordered():
         seeds.run(simulate, range(1))
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("course", "step", "options"),
+    [
+        (busy_engine.job_meets_busy_engine, "unmount", {"mode": "job"}),
+        (busy_engine.job_meets_busy_engine, "log", {"mode": "replicated", "restarts": True}),
+        (busy_engine.service_meets_busy_engine, "log", {"end": "update", "restarts": True}),
+        (busy_engine.service_meets_busy_engine, "log", {"end": "health"}),
+        (busy_engine.service_meets_busy_engine, "notice", {"end": "crash"}),
+        (busy_engine.service_meets_busy_engine, "copy", {"end": "removal"}),
+        (busy_engine.update_meets_hanging_start, "create", {}),
+        (busy_engine.update_meets_hanging_start, "mount", {"volume": "data"}),
+        (busy_engine.update_meets_hanging_start, "mount", {"volume": "another"}),
+    ],
+)
+def test_an_engine_that_hangs_on_one_container_holds_up_nothing_else(course, step, options):
+    scenario.simulate(0, course, step=step, **{"restarts": False, **options})
+
+
+@pytest.mark.long
+def test_it_finds_a_job_that_is_repeated_for_lack_of_its_exit_code():
+    simulate = partial(scenario.simulate, course=busy_engine.job_meets_busy_engine, step="unmount")
+    bug = patch("agent.tasks.task.needs_exit_code", lambda *_: False)
+    with bug, pytest.raises(AssertionError, match=rules.JOB_REPEATED):
+        seeds.run(simulate, range(10))
+
+
 def run_script(python, script, *arguments, **variables):
     prelude = f"import json, re, sys; sys.path.append({str(PROJECT / 'tests')!r})\n"
     command = [*python, "-c", prelude + script, *arguments]

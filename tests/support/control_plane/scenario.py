@@ -137,8 +137,8 @@ COURSES = {
 """What can happen in a seed, with its weight."""
 
 
-def simulate(seed, course=None, weights=COURSES):
-    """Run a seed, and raise an AssertionError if it breaks a rule."""
+def simulate(seed, course=None, weights=COURSES, **options):
+    """Run a seed, and raise an AssertionError if it breaks a rule. The course gets ``options``."""
     rng = random.Random(f"swarm {seed}")
     managers = rng.choices((1, 3, 5), (10, 29, 1))[0]
     workers = 2 if managers == 1 else rng.choice((1, 1, 2))
@@ -155,7 +155,7 @@ def simulate(seed, course=None, weights=COURSES):
         world.create(world.hosts["n1"], "web", replicas=len(world.hosts), networks=[NETWORK])
         world.require_within(5, lambda: world.acknowledged and world.rules.tasks_settled())
         world.run(rng.uniform(0, 4))
-        course(world)
+        course(world, **options)
         _recover(world)
     return world
 

@@ -60,9 +60,10 @@ def slow_volume(engine, folder, step):
     """Serve ``folder`` as a volume whose ``Create``, ``Mount`` or ``Unmount`` hangs."""
     path = engine.proc.parent / f"run/docker/plugins/slow{secrets.token_hex(2)}.sock"
     with SlowVolume(path, folder, step) as volume:
-        serving = threading.Thread(target=volume.serve_forever)
+        serving = threading.Thread(target=volume.serve_forever, daemon=True)
         serving.start()
         try:
+            engine.docker("volume", "ls")  # dockerd lists a plugin only once it has used it.
             yield volume
         finally:
             volume.released.set()
