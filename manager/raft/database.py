@@ -59,7 +59,7 @@ class Database:
         scratch = _companion(path, ".new")
         with translate_errors(scratch):
             remove_database(path)
-            scratch.unlink(missing_ok=True)
+            remove_database(scratch)
             os.close(os.open(scratch, os.O_CREAT | os.O_EXCL, 0o600))
             with closing(_connect(scratch)) as connection:
                 connection.execute("PRAGMA journal_mode = MEMORY")
@@ -67,6 +67,7 @@ class Database:
                     connection.execute(_META_TABLE)
                     yield cls(scratch, connection)
             scratch.replace(path)
+            remove_database(scratch)  # Recent versions of SQLite leave an empty journal.
             sync_directory(path.parent)
 
     @classmethod
