@@ -29,7 +29,7 @@ move to another log, and ``recovery`` the one after a loss of history.
 """
 
 from manager.store.addresses import Address, AddressPool, Subnet, parse_address, parse_subnet
-from manager.store.claims import FIRST_AUTOMATIC_VNI, has_low_vni, holds_addresses, vnis_of
+from manager.store.claims import FIRST_AUTOMATIC_VNI, MIN_VNI, has_low_vni, holds_addresses, vnis_of
 from manager.store.limits import TooLargeError
 from manager.store.log_format import MAX_CHANGES, StoreAction
 from manager.store.machine import RepeatedError
@@ -45,6 +45,7 @@ __all__ = [
     "FIRST_AUTOMATIC_VNI",
     "MAX_CHANGES",
     "MAX_VNI",
+    "MIN_VNI",
     "Address",
     "AddressPool",
     "Change",
