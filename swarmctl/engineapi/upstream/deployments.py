@@ -1,4 +1,4 @@
-"""Groups a client's requests into deployments of a stack. This module does no I/O.
+"""Groups a client's requests into deployments of a stack.
 
 Docker's API has no request that deploys a stack. ``docker stack deploy`` removes the services that
 it prunes, lists the stack's networks, and then creates or updates each service once, in random
