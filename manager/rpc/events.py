@@ -14,6 +14,7 @@ from manager.rpc.requests import StoreClient
 from manager.store import Commit, StoreObject
 from swarm.api.overswarm.v1 import events_pb2 as pb
 from swarm.contract import PREDEFINED_LABEL
+from swarm.errors import StaleError
 from swarm.model import Config, Network, Node, Secret, Service
 from swarm.specs import container_of
 
@@ -22,6 +23,9 @@ MAX_PAST: Final = 1000
 
 They come from the store's commit history, which has its own limits.
 """
+
+PROGRESS_ENTRIES: Final = 64
+"""Number of log entries without an event after which a resumable stream gets the current index."""
 
 
 class Events:
@@ -38,10 +42,24 @@ class Events:
         while (commit := watch.next_nowait()) is not None:
             if commit.time >= request.since_ns:
                 past.extend(events_of(commit))
-        yield pb.WatchEventsResponse(events=past)
+        resumed = request.resume_index
+        has_gap = resumed > 0 and (len(past) == MAX_PAST or not self._remembers(resumed))
+        index = self._store.index
+        yield pb.WatchEventsResponse(events=past, index=index, has_gap=has_gap)
+        is_resumable = request.HasField("resume_index")
         async for commit in watch:
-            if events := list(events_of(commit)):
-                yield pb.WatchEventsResponse(events=events)
+            events = list(events_of(commit))
+            if events or (is_resumable and commit.index >= index + PROGRESS_ENTRIES):
+                index = commit.index
+                yield pb.WatchEventsResponse(events=events, index=index)
+
+    def _remembers(self, index: int) -> bool:
+        """Return whether the history has every commit after ``index``."""
+        try:
+            self._store.watch(since=index)
+        except StaleError:
+            return False
+        return True
 
 
 def events_of(commit: Commit) -> Iterator[pb.ObjectEvent]:

@@ -98,7 +98,11 @@ def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]])
 
 
 async def _swarm_events(call: Call, until: int | None) -> AsyncGenerator[events_pb2.ObjectEvent]:
-    """Yield the swarm's events, retrying whenever no manager is running on this node."""
+    """Yield the swarm's events, retrying whenever no manager is running on this node.
+
+    Raises:
+        RefusedError: the manager no longer has all events of such a pause.
+    """
     position = call.exchange.position
     end = math.inf if until is None else until
     backoff = Backoff(0.5, 5.0)
@@ -107,7 +111,10 @@ async def _swarm_events(call: Call, until: int | None) -> AsyncGenerator[events_
         return (end - time.time_ns()) / 1e9
 
     while True:
-        request = events_pb2.WatchEventsRequest(since_ns=position["swarm"])
+        request = events_pb2.WatchEventsRequest(
+            since_ns=position["swarm"], resume_index=position.get("swarm_index", 0)
+        )
+        has_gap = False
         is_last = remaining() <= 0
         if until is None:
             limit = None
@@ -119,12 +126,17 @@ async def _swarm_events(call: Call, until: int | None) -> AsyncGenerator[events_
             async with contextlib.aclosing(call.daemon.events(request, limit=limit)) as messages:
                 async for message in messages:
                     backoff.reset()
+                    if has_gap := message.has_gap:
+                        break
                     for event in message.events:
                         position["swarm"] = max(position["swarm"], event.time_ns + 1)
                         if event.time_ns <= end:
                             yield event
+                    position["swarm_index"] = message.index
                     if is_last:
                         break
+        if has_gap:
+            raise RefusedError(503, "the manager no longer has all events that this stream missed")
         if is_last:
             return
         await asyncio.sleep(min(backoff.failed(), remaining()))
