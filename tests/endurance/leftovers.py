@@ -41,6 +41,8 @@ _KEPT = re.compile(
     r"""
     gwbridge | ^state/flows\.json$ | ^run/(engineapi\.pid|service-names)$  # created on first use
     | ^run/(keeper\.json|stopped-tasks)$  # rewritten as tasks come and go
+    | ^run/api-1\.sock$  # exists while the API process runs
+    | ^run/(exec-streams/|engineapi\.\d+\.pid$)  # a killed API process leaves them until the next boot
     | ^run/keeper\.sock$  # created when the keeper first stands in
     | ^state/network-keys\.json$ | ^run/manager/raft\.sock$  # of a former manager; the next one replaces them
     | ^the\ link\ 'veth[0-9a-f]{7}'  # Docker's own, which it forgets when it is killed
@@ -146,7 +148,8 @@ def _files(bed: Testbed, host: str) -> set[str]:
     roots = {"run": run_dir, "state": state.state_dir(host), "memory": memory_dir(run_dir)}
     # A process keeps a numbered socket for each manager that it has called. Those count as its
     # descriptors.
-    in_use = run_in_netns(state.netns(host), Path("/proc/thread-self/net/unix").read_text).split()
+    sockets = run_in_netns(state.netns(host), Path("/proc/thread-self/net/unix").read_bytes)
+    in_use = sockets.decode(errors="replace").split()  # Abstract addresses can be binary.
     found = {
         f"{name}/{path.relative_to(root)}"
         for name, root in roots.items()
