@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import io
-import tarfile
-
 import pytest
 from support.application import images
 from support.hosts.systemd_hosts import booted_hosts
@@ -27,15 +24,10 @@ HALTING = """{
 """A filter that stops after about a third of the dump, until the file ``go`` exists."""
 
 
-def postgres_files():
-    """Return the layers of the PostgreSQL image as one archive."""
-    merged = io.BytesIO()
-    with tarfile.open(fileobj=merged, mode="w") as target:
-        for name in ("base", "postgres"):
-            with tarfile.open(images.cache() / f"{name}.tar") as layer:
-                for member in layer:
-                    target.addfile(member, layer.extractfile(member) if member.isreg() else None)
-    return merged.getvalue()
+def import_postgres(host):
+    for name in ("base", "postgres"):
+        host.run("mkdir -p image; tar -xC image", (images.cache() / f"{name}.tar").read_bytes())
+    host.run("tar -cC image . | docker import - postgres")
 
 
 def begin(host, name, script):
@@ -58,10 +50,10 @@ def host(host_image, package, tmp_path):
     with booted_hosts("dump", ("m1",), host_image, tmp_path) as (host,):
         host.run(f"cat > overswarm.deb; {INSTALL}", package.read_bytes())
         host.run(f"swarm init --advertise-addr {host.address}; swarm docker-socket on")
-        host.run("docker import - postgres", postgres_files())
+        import_postgres(host)
         host.run(
-            "docker run -d --name db --network none -u postgres --tmpfs /data -e PGDATA=/data/db"
-            " postgres sh -c 'initdb --no-sync && exec postgres'"
+            "docker run -d --name db --network none -u postgres --tmpfs /data:mode=777"
+            " -e PGDATA=/data/db postgres sh -c 'initdb --no-sync && exec postgres'"
         )
         host.until("docker exec db psql -c 'create database restored'")
         rows = "select n, md5(n::text) as value from generate_series(1, 300000) n"
