@@ -99,6 +99,8 @@ class Update:
         state = slot.state
         if head is None or state.update is None or slot.is_outdated:
             return
+        if state.settled_at is not None:
+            head = _ended_while_moving(slot) or head
         monitor = self._last_monitor if is_last and is_active(head) else self.config.monitor
         has_ended = ended_by_itself(head) and not state.vacated
         is_suspect = has_ended and not has_finished(self._service, head)
@@ -115,19 +117,18 @@ class Update:
                 )
             return
         if is_suspect and not state.failed_task:
-            end = max(min(state.settled_at, healthy_at) + monitor, self._server_monitor_end(slot))
-            if status_time(head) <= end:
+            end = min(state.settled_at, healthy_at) + monitor
+            if status_time(head) <= max(end, self._server_monitor_end(state, head)):
                 slot.remember(failed_task=head.id)
 
-    def _server_monitor_end(self, slot: Slot) -> int:
+    def _server_monitor_end(self, state: SlotState, task: Task | None) -> int:
         """Return when a slot's new task has served for the monitoring period, or 0 for a job.
 
         A server gets no request before it listens, which can be long after it is healthy.
         """
-        running_at = slot.state.running_at
-        if running_at is None or slot.head is None or _may_be_job(self._service, slot.head):
+        if state.running_at is None or task is None or _may_be_job(self._service, task):
             return 0
-        return running_at + self.config.monitor
+        return state.running_at + self.config.monitor
 
     def failure(self, slots: Sequence[Slot]) -> UpdateStatus | None:
         """Return the new status if more slots have failed than the service tolerates."""
@@ -265,7 +266,8 @@ class Update:
         for slot in filter(self._is_member, slots):
             if Effect.UNDER_WAY in self.effects(slot):
                 return None
-            end = max(end, _healthy_at(slot) + self._last_monitor, self._server_monitor_end(slot))
+            served_at = self._server_monitor_end(slot.state, slot.head)
+            end = max(end, _healthy_at(slot) + self._last_monitor, served_at)
         return end
 
     def delay_end(self, slots: Sequence[Slot]) -> int | None:
@@ -309,6 +311,17 @@ def _healthy_at(slot: Slot) -> int:
     if slot.state.settled_at is not None:
         return slot.state.settled_at
     return (slot.head and slot.head.status.healthy_at) or 0
+
+
+def _ended_while_moving(slot: Slot) -> Task | None:
+    """Return the update's task if it has ended by itself while a drain was replacing it."""
+    for task in slot.tasks:
+        # A task on a lost node keeps its slot state, and its end does not count.
+        is_moving = task.id == slot.state.moved_task and task.slot_state is None
+        is_new = (task.meta.created_at or 0) >= (slot.state.update or 0)
+        if is_moving and is_new and is_active(task) and ended_by_itself(task):
+            return task
+    return None
 
 
 def _may_be_job(service: Service, task: Task) -> bool:

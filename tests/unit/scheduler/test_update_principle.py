@@ -9,7 +9,7 @@ from support.managers.scheduling.services import constrained, scaled, with_healt
 
 from manager.cluster.services import roll_back_service
 from manager.scheduler.phases import EFFECTS, Phase
-from swarm.model import TaskState
+from swarm.model import NodeAvailability, TaskState
 
 BOTH_ORDERS = pytest.mark.parametrize("start_first", [False, True])
 ALL_WORKERS = pytest.mark.parametrize("worker", Worker)
@@ -122,6 +122,21 @@ def test_a_release_that_listens_late_and_crashes_is_rolled_back(
     world.run(120)
     assert status(world) == "rollback_completed"
     assert [task.spec for task in running(world)] == [sound.task] * 6
+
+
+@pytest.mark.parametrize(("crashes", "state"), [(False, "completed"), (True, "paused")])
+def test_a_task_is_still_monitored_while_a_drain_replaces_it(world, crashes, state):
+    deploy(world, world.spec("web"))
+    spec = world.spec("web", behaviour="listens late", start_first=True, monitor=20)
+    world.update("web", lambda _: spec)
+    seconds_until(world, lambda: [task.spec for task in running(world)] == [spec.task])
+    (task,) = running(world)
+    world.set_availability(task.node_id, NodeAvailability.DRAIN)
+    seconds_until(world, lambda: len(tasks(world)) == 3)
+    if crashes:
+        end(world, task)
+    world.run(60)
+    assert status(world) == state
 
 
 def test_a_late_crash_does_not_count_once_the_last_slot_has_begun(world):
