@@ -8,8 +8,10 @@ import subprocess
 import pytest
 
 from agent.dataplane import names
+from agent.dataplane.drivers.iptables import isolation_text
 from swarm.linux.firewall import ACCEPT, DROP
 from swarm.linux.firewall_reader import read_filters
+from swarm.linux.iptables import ISOLATION_STAGE_2
 from swarmctl.diagnose.local import firewall, firewall_changes, firewall_connections
 from swarmctl.diagnose.local.host import PORTS
 
@@ -53,6 +55,14 @@ def nft(rules, hook="forward"):
 
 def findings(ports=()):
     return [check for check in firewall.check_firewall(ports) if check.status != "ok"]
+
+
+def test_the_agents_isolation_rule_does_not_hide_a_drop_before_it():
+    sh(iptables("FORWARD -i eth0 -j REFUSE"))
+    before = findings()
+    assert any("bypasses it in Docker Swarm" in str(finding) for finding in before)
+    sh(f"iptables-nft -N {ISOLATION_STAGE_2}; iptables-nft -A FORWARD {isolation_text('-i gw+')}")
+    assert findings() == before
 
 
 def test_the_names_are_the_agents():
