@@ -110,6 +110,7 @@ class BusyContainers:
     def watching(self, container_id: str) -> Iterator[None]:
         """Probe a container for as long as the enclosed call about it is slow."""
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def suspect() -> None:
             nonlocal timer

@@ -50,6 +50,7 @@ from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DOCKER_SOCKET
 from swarm.docker.client import EngineError
+from swarm.docker.containers import InspectedContainer
 from swarm.docker.task_templates import expand_payload
 from swarm.errors import SwarmError, UnavailableError
 from swarm.images import reference
@@ -132,7 +133,7 @@ class ImageContainer(EngineContainer):
             read=read_included,
         )
 
-    async def _interpret(self, description: Mapping[str, Any]) -> Observed:
+    async def _interpret(self, description: InspectedContainer) -> Observed:
         self._restarts.note(description["State"])
         health = Health(description)
         self._health_interval = max(health.interval, MIN_HEALTH_INTERVAL) if health.command else 0

@@ -16,7 +16,7 @@ SCRIPT = Deployer("shop", "curl", announces=False)
 @pytest.mark.parametrize(
     ("deployer", "requests", "left_alone"),
     [
-        (DOCKER, "|abCd", "abd"),
+        (DOCKER, "|abCx", "abx"),
         (DOCKER, "|AB|ab|ba", ""),
         (DOCKER, "|AB|Cab", "ab"),
         (DOCKER, "|ABC|ab", ""),
