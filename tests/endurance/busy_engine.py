@@ -5,6 +5,7 @@ The job must run once, and another task must run on the same host meanwhile.
 
 from __future__ import annotations
 
+import atexit
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -26,6 +27,7 @@ JOB, BYSTANDER = "blocked", "bystander"
 
 _plugins = ExitStack()
 """Keeps the volume plugins until the run ends, because dockerd asks each about every volume."""
+atexit.register(_plugins.close)  # Later, their threads could no longer end.
 
 
 class HeldUpError(Exception):
