@@ -97,6 +97,11 @@ async def list_(call: Call) -> Response:
     if outage is not None:
         log.warning("networks.list.only_swarm", reason=str(outage))
         response.headers["Warning"] = '199 - "local networks are missing: the engine is down"'
+    elif known.outage is not None:
+        log.warning("networks.list.only_local", reason=str(known.outage))
+        response.headers["Warning"] = (
+            '199 - "swarm networks may be missing: the swarm is unavailable"'
+        )
     return response
 
 

@@ -138,6 +138,12 @@ async def test_nothing_is_invented_about_an_engine_that_has_never_answered(engin
     assert (await get(client, "/v1.54/images/json")).status == 503
 
 
+async def test_a_list_of_networks_says_that_it_lacks_the_swarms_part(client):
+    response = await get(client, "/networks")
+    assert response.status == 200
+    assert "swarm networks may be missing" in response.headers["Warning"]
+
+
 async def test_no_answer_silently_lacks_the_engines_part(engine, client):
     await get(client, "/_ping")
     await engine.stop()
