@@ -340,7 +340,7 @@ class ManagerProcess:
         """Kill an adopted manager that is hung, and so would not handle SIGTERM."""
         if process.child is None and await is_hung(process.pid, self._run_dir):
             log.error("manager.hung", pid=process.pid)
-            self.status = "the manager was hung, and is being replaced"
+            self.status = "the manager was hung, and is being replaced; try again shortly"
             with contextlib.suppress(ProcessLookupError):
                 libc.pidfd_send_signal(process.fd, signal.SIGKILL)
 
