@@ -33,8 +33,11 @@ async def answer_probes(manager: Manager, run_dir: Path) -> None:
         log.warning("liveness.unavailable", reason=str(error))
 
     await manager.started.wait()
+    path = run_dir / MANAGER_LIVENESS_SOCKET
     try:
-        with listen_unix(run_dir / MANAGER_LIVENESS_SOCKET) as listener:
+        with listen_unix(path) as listener:
             await serve(listener, answer, failed)
     except HostError as error:
         failed(error)
+    finally:
+        path.unlink(missing_ok=True)

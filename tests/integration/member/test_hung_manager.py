@@ -103,6 +103,7 @@ async def test_a_hung_manager_is_replaced(directory, method, monkeypatch):
             await manager.ready(60)
             await write(directory, "works")
             running.cancel()
+    assert not (directory / MANAGER_LIVENESS_SOCKET).exists()
 
 
 @pytest.mark.long
