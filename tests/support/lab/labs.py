@@ -112,9 +112,9 @@ class ForkingLab(Lab):
 
 @contextmanager
 def clean_lab(purpose: str) -> Iterator[Lab]:
-    """Provide a lab that must leave nothing behind; ``purpose`` has up to 5 letters."""
+    """Provide a lab that must leave nothing behind. Its name begins like ``purpose``."""
     require_privileges()
-    lab = ForkingLab(f"{purpose}{os.getpid()}")
+    lab = ForkingLab(f"{purpose[:5]}{os.getpid()}")  # 12 characters with the largest PID
     try:
         yield lab
         if "COVERAGE_PROCESS_CONFIG" in os.environ:
