@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import gc
 import platform
 import zlib
@@ -64,6 +66,17 @@ def pytest_collection():
     finally:
         gc.enable()
         footprint.imported()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector):
+    """Let workers import a module in turn. In a new clone, each would compile it otherwise."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as source:
+        with contextlib.suppress(OSError):  # not every file system has locks
+            fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
 
 
 @pytest.hookimpl(trylast=True)
