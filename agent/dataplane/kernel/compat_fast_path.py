@@ -87,13 +87,14 @@ def inspect(name: str) -> Router:
     with RouteSocket() as netlink, IpSysctls() as sysctls:
         links = {link.name: link for link in netlink.links()}
         uplink = links.get(UPLINK)
+        program = tc.program_id(netlink, tc.SHARED_INGRESS)  # It outlasts a deleted uplink.
         return Router(
             name,
             is_ingress=MESH_PEER in links,
             has_ports=any(link.startswith(PORT_PREFIX) for link in links),
-            has_programs=uplink is not None,
+            has_programs=uplink is not None or program is not None,
             has_connections=sysctls.read("net/netfilter/nf_conntrack_count") != "0",
-            program=tc.program_id(netlink, tc.SHARED_INGRESS) if uplink else None,
+            program=program,
             is_sealed=uplink is not None and not uplink.up,
         )
 
