@@ -16,9 +16,9 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import ExitStack
-from typing import Final
+from typing import Any, Final
 
 from agent.linux.descriptors import lifted
 from agent.linux.rtnetlink import LOOPBACK, loopback_up
@@ -37,6 +37,7 @@ RECEIVE_BUFFER: Final = 1 << 20
 """Receive buffer size in bytes, for queries that arrive while the event loop is busy."""
 
 _TABLE: Final = "ip overswarm_dns"
+_ANY_PORT: Final = 1
 _MARK: Final = 0x6F76646E
 """Packet mark of the queries that are forwarded from inside a container."""
 
@@ -52,7 +53,7 @@ _NOT_FROM_LOOPBACK: Final = tuple(
 
 
 def open_sockets(
-    netns: str, others: Iterable[str] = (), inherited: Sequence[socket.socket] = ()
+    netns: str, others: Collection[str] = (), inherited: Sequence[socket.socket] = ()
 ) -> tuple[socket.socket, socket.socket, Table]:
     """Open a container's UDP and TCP DNS sockets, and return them with their redirect table.
 
@@ -84,10 +85,11 @@ def open_sockets(
                     cleanup.close()
                     udp = cleanup.enter_context(_bind(socket.SOCK_DGRAM, ports[0]))
                     tcp = cleanup.enter_context(_bind(socket.SOCK_STREAM, ports[1]))
-                table = _table(udp.getsockname()[1], tcp.getsockname()[1], others)
+                bound = [udp.getsockname()[1], tcp.getsockname()[1]]
+                table = _table(bound[0], bound[1], others)
                 if listing is None:  # Only create: the monitor takes a deletion for damage.
                     nft.run("\n".join(change_commands(None, table, {}, {})))
-                elif compare.difference(table, listing):
+                elif ports != bound or not _is_intact(listing, others):
                     nft.run("\n".join(replace_commands(table, {})))
         except (NftablesError, OSError) as error:
             raise HostError(f"cannot answer at {ADDRESS}:53 in {netns}: {error}") from error
@@ -143,12 +145,28 @@ def _table(udp: int, tcp: int, others: Iterable[str]) -> Table:
     return Table(name=_TABLE, owner="dns", chains=chains)
 
 
-def _ports(listing: Listing) -> list[int]:
-    """Return the UDP and TCP target ports of a redirect table, or zeros if it is malformed."""
-    ports = []
+def _is_intact(listing: Listing, others: Iterable[str]) -> bool:
+    """Return whether a redirect table is right apart from its target ports, which are overwritten.
+
+    With equal ports, the expected listing is the same for all containers, and is built only once.
+    """
+    for target in _targets(listing):
+        target["port"] = _ANY_PORT
+    return not compare.difference(_table(_ANY_PORT, _ANY_PORT, others), listing)
+
+
+def _targets(listing: Listing) -> list[Any]:
+    """Return the arguments of the ``dnat`` statements in a listing."""
+    targets = []
     for item in listing:
         expressions = item.get("rule", {}).get("expr", ())
-        ports += [part["dnat"].get("port") for part in expressions if "dnat" in part]
+        targets += [part["dnat"] for part in expressions if "dnat" in part]
+    return targets
+
+
+def _ports(listing: Listing) -> list[int]:
+    """Return the UDP and TCP target ports of a redirect table, or zeros if it is malformed."""
+    ports = [target.get("port") for target in _targets(listing)]
     if len(ports) == 2 and all(isinstance(port, int) for port in ports):
         return ports
     return [0, 0]

@@ -129,14 +129,14 @@ def _hook(chain: Chain) -> tuple[object, ...]:
 
 
 def _rules(table: Table, listing: Listing) -> int:
-    """Return a hash of the rules in a table's own chains, without the values of their counters."""
-    chains: dict[str, list[object]] = {name: [] for name in sorted(table.chains)}
+    """Return a hash of the rules in a table's own chains, without chain names and counts."""
+    chains: dict[str, list[object]] = {name: [] for name in table.chains}
     for item in listing:
         rule = item.get("rule")
         if rule and rule["chain"] in chains:
             parts = ("counter" if _is_counter(part) else part for part in rule["expr"])
             chains[rule["chain"]].append(list(parts))
-    return hash(repr(chains))
+    return hash(repr(list(chains.values())))
 
 
 def _is_counter(part: Any) -> bool:
@@ -146,9 +146,11 @@ def _is_counter(part: Any) -> bool:
 def _expected_rules(table: Table) -> int:
     """Return the hash of a table's rules as the kernel would list them.
 
-    The temporary copy of the table has no hooks, so it needs no devices.
+    The temporary copy of the table has no hooks, so it needs no devices. Tables that differ only in
+    the names and hooks of their chains, as those of routers do, share one result.
     """
-    key = hash(repr(table))
+    rules = [chain.rules for chain in table.chains.values()]
+    key = hash(repr((replace(table, chains={}), rules)))
     with _lock:
         if key not in _remembered:
             chains = {name: Chain(rules=chain.rules) for name, chain in table.chains.items()}

@@ -18,6 +18,7 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TypeVar
+from unittest import mock
 
 import dns.flags
 import dns.message
@@ -218,6 +219,39 @@ async def test_clients_with_an_open_socket_survive_a_restart(netns: str) -> None
             resolver.send(query.to_wire())
             reply = dns.message.from_wire(await asyncio.to_thread(resolver.recv, 512))
             assert texts(reply) == ["10.0.2.9"]
+
+
+def _open_and_close(netns: str, *others: str) -> None:
+    for sock in redirect.open_sockets(netns, others)[:2]:
+        sock.close()
+
+
+def test_an_intact_redirect_is_only_read(new_netns: Callable[[], str]) -> None:
+    first, second = new_netns(), new_netns()
+    for netns in (first, second, first):
+        _open_and_close(netns)
+    with mock.patch.object(Nftables, "_run", autospec=True, side_effect=Nftables._run) as calls:
+        _open_and_close(second)
+    assert [call.args[1] for call in calls.mock_calls] == ["list table ip overswarm_dns"]
+
+
+def test_a_redirect_that_differs_is_replaced(netns: str) -> None:
+    table = "ip overswarm_dns"
+    _open_and_close(netns)
+    with in_netns(netns), Nftables() as nft:
+        intact = nft.script(table)
+        for right, wrong in (
+            ("dnat to 127.0.0.11", "dnat to 127.0.0.12"),
+            ("udp dport 53", "udp dport 54"),
+            ("policy accept", "policy drop"),
+            ("meta mark", "accept; meta mark"),
+        ):
+            assert right in intact
+            nft.run(f"delete table {table}\n{intact.replace(right, wrong)}")
+            _open_and_close(netns)
+            assert nft.script(table) == intact
+        _open_and_close(netns, "127.0.0.53")
+        assert "127.0.0.53" in nft.script(table)
 
 
 async def test_other_ports_are_used_if_the_old_ones_are_taken(netns: str) -> None:

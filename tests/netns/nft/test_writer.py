@@ -166,6 +166,17 @@ def test_the_number_of_remembered_tables_is_limited(writer, monkeypatch):
         assert len(compare._remembered) <= 2
 
 
+def test_tables_that_differ_only_in_chain_names_share_an_expected_listing(nft, writer, monkeypatch):
+    monkeypatch.setattr(compare, "_remembered", {})
+    for name in ("a", "z"):
+        chains = {name: Chain(rules=("drop",)), "m": Chain()}
+        writer.put(HOST, Table(name="ip t", chains=chains), {})
+        assert writer.check(HOST) == (0, [])
+    assert len(compare._remembered) == 1
+    nft.run("flush chain ip t z; add rule ip t m drop")
+    assert writer.check(HOST) == (1, [])
+
+
 def test_a_companion_lasts_as_long_as_any_other_table(nft):
     companion = replace(TABLE, name="inet companion")
     writer = TableWriter(lambda _, step: step(nft), companion=lambda _: companion)
