@@ -9,7 +9,9 @@ agent never writes an entry. It only attaches the programs, and flushes the cach
   ``sealed.c``: those with which they skip only a router.
   ``deploy/build_programs.py`` compiles them.
 - :mod:`~agent.fastpath.fastpath`: ``FastPath`` attaches, repairs and removes them.
-- :mod:`~agent.fastpath.libbpf`: loads them, and accesses their maps.
+- :mod:`~agent.fastpath.loader`: loads them, unless :mod:`~agent.fastpath.stamps` show that a router
+  has the right ones.
+- :mod:`~agent.fastpath.libbpf`: the bindings of the library.
 - :mod:`~agent.fastpath.abilities`: selects optimisations by kernel version.
 - :mod:`~agent.fastpath.tracking`: compensates for the packets that bypass connection tracking.
 - :mod:`~agent.fastpath.tc`: manages the qdiscs and filters that run the programs.
@@ -19,6 +21,7 @@ agent never writes an entry. It only attaches the programs, and flushes the cach
 See ``docs/internals/fast-path.md`` for details.
 """
 
-from agent.fastpath.fastpath import UPLINK, FastPath, Interfaces, uplink_name
+from agent.fastpath.fastpath import UPLINK, FastPath, uplink_name
+from agent.fastpath.loader import Interfaces
 
 __all__ = ["UPLINK", "FastPath", "Interfaces", "uplink_name"]

@@ -15,7 +15,8 @@
  * belong together, however the router has translated them.
  *
  * A restarted agent takes over the maps "state", "received", "resets" and "traffic" from programs
- * that may be of another release. Give a map a new name when its layout changes.
+ * that may be of another release, and reads their "stamps". Give these maps a new name when their
+ * layout changes. It takes over the other maps only from the same build.
  */
 
 #pragma once
@@ -154,6 +155,14 @@ struct {
 	__type(key, struct flow);
 	__type(value, struct waiting);
 } waiting SEC(".maps");
+
+/* Digests by which the agent recognises its programs. No program reads them; see stamps.py. */
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, 2);
+	__uint(key_size, 4);
+	__uint(value_size, 32);
+} stamps SEC(".maps");
 
 static __always_inline void *only_entry(void *map)
 {

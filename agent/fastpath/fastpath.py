@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import struct
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -19,6 +19,7 @@ import structlog
 
 from agent.fastpath import libbpf, tc, tracking, tunnels, underlay
 from agent.fastpath.abilities import abilities
+from agent.fastpath.loader import OBJECTS, ONLY, Interfaces, Loader, RouterHooks
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import Link, RouteSocket
 from swarm.errors import HostError
@@ -39,14 +40,6 @@ KERNEL: Final = (
 
 _U32: Final = struct.Struct("=I")
 _STATE: Final = struct.Struct("=II")
-_UPLINK: Final = struct.Struct("=II8xII")
-_KEPT: Final = ("state", "received", "resets")
-_COMMON: Final = ("abilities", "state", "resets", "waiting")
-"""The maps that all programs share."""
-_CACHE: Final = ("slots", "far_sides", "in_flight", "departures", "arrivals")
-"""The maps that exist twice: for sealed routers, and for the other routers and the host."""
-_OBJECTS: Final = ("host.o", "router.o", "sealed.o")
-_ONLY: Final = _U32.pack(0)
 
 log = structlog.get_logger(component="agent.fastpath")
 
@@ -56,37 +49,19 @@ def uplink_name(router: str) -> str:
     return f"fp{router}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Interfaces:
-    """The interfaces of a router that can have the fast path.
-
-    Attributes:
-        devices: its VXLAN devices.
-        ports: the indexes of its containers' ports, and of the routing mesh's link to the host.
-        sealed: whether packets to and from other nodes must pass the VXLAN devices and the host.
-    """
-
-    devices: Collection[Link]
-    ports: Collection[int]
-    sealed: bool
-
-
 @dataclass(slots=True)
 class _Router:
     """A router that has the fast path's BPF programs attached.
 
     Attributes:
-        uplink: the indexes of its uplink's ends, in the host and in the router.
-        programs: the ids of the programs on the shared ingress, the shared egress and the host's
-            end.
-        devices: the ids of the programs on the VXLAN devices.
+        uplink: the index of its uplink's end in the host.
+        program: the id of the program on its ports' ingress.
         sealed: whether its programs are those of ``sealed.c``.
         vnis: the VNIs that are mapped to this router in the host's BPF map.
     """
 
-    uplink: tuple[int, int]
-    programs: tuple[int | None, ...]
-    devices: Mapping[tuple[int, str], int | None]
+    uplink: int
+    program: int
     sealed: bool
     vnis: Collection[int] = field(default=frozenset(), compare=False)
 
@@ -107,8 +82,7 @@ class FastPath:
         self._port = port
         self._group = group
         self._host = -1
-        self._programs: libbpf.Programs | None = None
-        self._sealed: libbpf.Programs | None = None  # holds the cache of the sealed routers
+        self._loader: Loader | None = None
         self._state = -1
         self._generation = 0
         self._underlay: Link | None = None
@@ -127,61 +101,60 @@ class FastPath:
     @property
     def is_loaded(self) -> bool:
         """Whether :meth:`start` has loaded the BPF programs."""
-        return self._programs is not None
+        return self._loader is not None
 
     def start(self, host: int, veto: Problem | None = None, in_router: int | None = None) -> None:
         """Load the BPF programs, unless ``veto`` gives a reason not to.
 
         A previous agent's programs keep working until :meth:`put_router` and :meth:`put_underlay`
-        replace or remove them. ``host`` is a descriptor of the host's network namespace, which must
-        stay open. ``in_router`` is the id of such a program on a router's ports. It leads to the
-        maps of a node that has none on its underlay, because all its routers are sealed.
+        adopt, replace or remove them. ``host`` is a descriptor of the host's network namespace,
+        which must stay open. ``in_router`` is the id of such a program on a router's ports. It
+        leads to the maps of a node that has none on its underlay, because its routers are sealed.
         """
         self._host = host
         with self._attempt("programs"), RouteSocket() as netlink:
             self._attached, earlier = underlay.find(netlink)
             if veto:
                 raise FixableHostError(veto.text, veto.remedy)
-            self._load(earlier or in_router)
-        if self._programs is None:  # Detach old programs now: they need the routers' uplinks.
+            self._load(earlier, in_router)
+        if self._loader is None:  # Detach old programs now: they need the routers' uplinks.
             self.put_underlay(None)
 
-    def _load(self, earlier: int | None) -> None:
-        if not all((PROGRAMS / name).exists() for name in _OBJECTS):
+    def _load(self, on_underlay: int | None, in_router: int | None) -> None:
+        if not all((PROGRAMS / name).exists() for name in OBJECTS):
             raise FixableHostError(
                 "this installation was built without it",
                 "install clang and libbpf-dev, and then install Overswarm again",
             )
-        with libbpf.maps_of(earlier) as maps:
-            # The generation also governs the earlier programs, as long as routers have them.
-            kept = {name: descriptor for name, descriptor in maps.items() if name in _KEPT}
-            try:
-                self._programs = libbpf.Programs(PROGRAMS / "host.o", kept)
-            except HostError as error:
-                if userns.in_user_namespace():
-                    text = f"the kernel forbids its BPF programs {userns.IN_USER_NAMESPACE}"
-                    raise FixableHostError(text, userns.USE_PRIVILEGED_HOST) from error
-                raise FixableHostError(str(error), KERNEL) from error
-        self._programs.bind("from_underlay", "resets")  # The next agent finds the map there.
-        self._state = self._programs.map("state")
-        self._generation = _STATE.unpack(libbpf.lookup(self._state, _ONLY, _STATE.size))[0]
+        # The files are read only once, because an upgrade replaces them under a running agent.
+        objects = {name: (PROGRAMS / name).read_bytes() for name in OBJECTS}
+        try:
+            self._loader = Loader(objects, on_underlay, in_router)
+        except FixableHostError:  # libbpf is missing
+            raise
+        except HostError as error:
+            if userns.in_user_namespace():
+                text = f"the kernel forbids its BPF programs {userns.IN_USER_NAMESPACE}"
+                raise FixableHostError(text, userns.USE_PRIVILEGED_HOST) from error
+            raise FixableHostError(str(error), KERNEL) from error
+        self._state = self._loader.host.map("state")
+        self._generation = _STATE.unpack(libbpf.lookup(self._state, ONLY, _STATE.size))[0]
         self.empty()
 
     def close(self) -> None:
         """Close all descriptors. Attached programs keep running."""
-        for programs in (self._programs, self._sealed):
-            if programs is not None:
-                programs.close()
-        self._programs = self._sealed = None
+        if self._loader is not None:
+            self._loader.close()
+        self._loader = None
 
     def empty(self) -> None:
         """Flush the cache, so that each connection's next packets take the ordinary path.
 
         This takes one system call.
         """
-        if self._programs is not None:
+        if self._loader is not None:
             self._generation = (self._generation + 1) & 0xFFFF_FFFF
-            libbpf.update(self._state, _ONLY, _STATE.pack(self._generation, self._port))
+            libbpf.update(self._state, ONLY, _STATE.pack(self._generation, self._port))
 
     @contextlib.contextmanager
     def _attempt(self, subject: str) -> Iterator[None]:
@@ -200,22 +173,22 @@ class FastPath:
     def put_underlay(self, link: Link | None) -> None:
         """Attach the programs to the underlay interface, or detach them if no router needs it."""
         self._underlay = link
-        if self._programs is None and not self._attached:
+        if self._loader is None and not self._attached:
             return
         with self._attempt("underlay"), RouteSocket() as netlink:
             is_needed = not all(router.sealed for router in self._routers.values())
             if self._attached and not (is_needed and link and link.index == self._attached):
                 underlay.detach(netlink, self._attached)
                 self._attached = 0
-            if self._programs is None:
+            if self._loader is None:
                 return
-            libbpf.update(self._programs.map("abilities"), _ONLY, _U32.pack(abilities(link)))
+            libbpf.update(self._loader.host.map("abilities"), ONLY, _U32.pack(abilities(link)))
             if link is None:
                 raise HostError("no interface has the data path address")
             if is_needed:
                 underlay.check(netlink, link)
                 self._attached = link.index
-                underlay.attach(netlink, link.index, self._programs)
+                underlay.attach(netlink, link.index, self._loader.host)
 
     def disconnected(self, uplinks: Collection[str] | None) -> list[str]:
         """Return the routers whose uplink is missing on the host, or is needed and down.
@@ -233,9 +206,9 @@ class FastPath:
 
     def received_bytes(self, node: IPAddress) -> int:
         """Return the bytes received from a node on the fast path, including outer IP headers."""
-        if self._programs is None:
+        if self._loader is None:
             return 0
-        return libbpf.totals(self._programs.map("received"), node.packed, 1)[0]
+        return libbpf.totals(self._loader.host.map("received"), node.packed, 1)[0]
 
     # --- routers -----------------------------------------------------------------------------
 
@@ -250,8 +223,8 @@ class FastPath:
             veto: if set, the programs are removed, and this reason is reported to the operator.
         """
         with self._attempt(f"router {name}"), RouteSocket() as netlink:
-            if interfaces and not veto and self._programs is not None:
-                self._equip(netlink, self._programs, name, interfaces)
+            if interfaces and not veto and self._loader is not None:
+                self._equip(netlink, self._loader, name, interfaces)
             elif netlink.link(UPLINK) is not None:
                 self.forget_router(name)
                 devices = [link.index for link in netlink.links_of_kind("vxlan")]
@@ -266,7 +239,7 @@ class FastPath:
                 raise FixableHostError(veto.text, veto.remedy)
 
     def _equip(
-        self, netlink: RouteSocket, programs: libbpf.Programs, name: str, interfaces: Interfaces
+        self, netlink: RouteSocket, loader: Loader, name: str, interfaces: Interfaces
     ) -> None:
         try:
             tracking.tolerate_gaps()
@@ -280,34 +253,26 @@ class FastPath:
             near, far = self._uplink(netlink, host, name)
             missing = {near.index, *interfaces.ports} - tc.qdiscs(netlink).keys()
             netlink.request(*(tc.add_qdisc(index, shared=True) for index in sorted(missing)))
-            uplink = (far.index, near.index)
+            hooks = RouterHooks(netlink, host, (far.index, near.index), interfaces)
+            program = loader.adopt(hooks)
+            if program is None:
+                self._forget_vnis(name)  # If the load fails, the old programs must not use tunnels.
+                program = loader.equip(hooks)
+            router = _Router(far.index, program, interfaces.sealed)
             before = self._routers.get(name)
-            if before != _inspect(netlink, host, uplink, interfaces):
-                self._forget_vnis(name)
-                maps = self._maps(programs, sealed=interfaces.sealed)
-                _attach_router(netlink, host, uplink, interfaces, maps)
-                self._routers[name] = _inspect(netlink, host, uplink, interfaces)
+            if before != router:
+                self._routers[name] = router
             if interfaces.sealed:
                 if near.up:
                     netlink.request(rtnetlink.set_down(near.index))
             else:
                 _connect(netlink, near, host, far)
-                self._map_vnis(programs, name, {device.vni for device in interfaces.devices})
+                self._map_vnis(loader.host, name, {device.vni for device in interfaces.devices})
         # At the start, the underlay keeps its programs until all routers are known.
         was_needed = before is not None and not before.sealed
         if was_needed if interfaces.sealed else not self._attached:
             with in_netns(self._host):
                 self.put_underlay(self._underlay)
-
-    def _maps(self, programs: libbpf.Programs, *, sealed: bool) -> dict[str, int]:
-        """Return the descriptors of the maps that a router shares with others, by name."""
-        common = {name: programs.map(name) for name in _COMMON}
-        owner = programs
-        if sealed:
-            if self._sealed is None:
-                self._sealed = libbpf.Programs(PROGRAMS / "sealed.o", common, only_maps=True)
-            owner = self._sealed
-        return common | {name: owner.map(name) for name in _CACHE}
 
     def _map_vnis(self, programs: libbpf.Programs, name: str, vnis: Collection[int]) -> None:
         """Let the host's programs cache a router's connections to other nodes."""
@@ -316,7 +281,7 @@ class FastPath:
             self._forget_vnis(name)
             router.vnis = vnis
             for vni in vnis:
-                libbpf.update(programs.map("routers"), _U32.pack(vni), _U32.pack(router.uplink[0]))
+                libbpf.update(programs.map("routers"), _U32.pack(vni), _U32.pack(router.uplink))
 
     def _uplink(self, netlink: RouteSocket, host: RouteSocket, name: str) -> tuple[Link, Link]:
         """Return the router's and the host's end of an uplink, which is created if necessary."""
@@ -356,19 +321,19 @@ class FastPath:
                 self.put_underlay(self._underlay)
 
     def _forget_vnis(self, name: str) -> None:
-        if self._programs is not None and name in self._routers:
+        if self._loader is not None and name in self._routers:
             for vni in self._routers[name].vnis:
-                libbpf.delete(self._programs.map("routers"), _U32.pack(vni))
+                libbpf.delete(self._loader.host.map("routers"), _U32.pack(vni))
             self._routers[name].vnis = frozenset()
             self.empty()
 
     def take_resets(self) -> dict[str, list[tracking.Reset]]:
         """Return a batch of the connections that have been reset or left unanswered, by router."""
-        if self._programs is None:
+        if self._loader is None:
             return {}
         by_router: dict[str, list[tracking.Reset]] = {}
-        if resets := tracking.take(self._programs.map("resets")):
-            names = {router.uplink[0]: name for name, router in self._routers.items()}
+        if resets := tracking.take(self._loader.host.map("resets")):
+            names = {router.uplink: name for name, router in self._routers.items()}
             for reset in resets:
                 if reset.router in names:
                     by_router.setdefault(names[reset.router], []).append(reset)
@@ -377,54 +342,10 @@ class FastPath:
     def traffic(self, name: str) -> tuple[int, ...]:
         """Return a router's fast path counters: rx packets, tx packets, rx bytes, tx bytes."""
         if name in self._routers:
-            with libbpf.maps_of(self._routers[name].programs[0]) as maps:
+            with libbpf.maps_of(self._routers[name].program) as maps:
                 if "traffic" in maps:
-                    return libbpf.totals(maps["traffic"], _ONLY, 4)
+                    return libbpf.totals(maps["traffic"], ONLY, 4)
         return (0, 0, 0, 0)
-
-
-def _inspect(
-    netlink: RouteSocket, host: RouteSocket, uplink: tuple[int, int], interfaces: Interfaces
-) -> _Router:
-    """Return the programs that a router has now."""
-    programs = (
-        tc.program_id(netlink, tc.SHARED_INGRESS),
-        tc.program_id(netlink, tc.SHARED_EGRESS),
-        tc.program_id(host, tc.ingress(uplink[0])),
-    )
-    devices = tunnels.program_ids(netlink, (device.index for device in interfaces.devices))
-    return _Router(uplink, programs, devices, interfaces.sealed)
-
-
-def _attach_router(
-    netlink: RouteSocket,
-    host: RouteSocket,
-    uplink: tuple[int, int],
-    interfaces: Interfaces,
-    shared: Mapping[str, int],
-) -> None:
-    """Load and attach a router's programs, keeping the old counters. No descriptor stays open."""
-    path = PROGRAMS / ("sealed.o" if interfaces.sealed else "router.o")
-    with libbpf.maps_of(tc.program_id(netlink, tc.SHARED_INGRESS)) as maps:
-        kept = {"traffic": maps["traffic"]} if "traffic" in maps else {}
-        programs = libbpf.Programs(path, {**shared, **kept})
-    with programs:
-        first_port, end = min(device.source_ports for device in interfaces.devices)
-        settings = _UPLINK.pack(*uplink, first_port, end - first_port)
-        libbpf.update(programs.map("uplink"), _ONLY, settings)
-        in_host = tc.ingress(uplink[0])
-        if interfaces.sealed:
-            programs.bind("into_router", "traffic")  # Keep the counts from before sealing.
-            host.request(tc.delete_filter(in_host))
-        else:
-            program = programs.program("into_host")
-            host.request(tc.add_qdisc(uplink[0]), tc.put_filter(in_host, program))
-        netlink.request(
-            tc.put_filter(tc.SHARED_INGRESS, programs.program("into_router")),
-            tc.put_filter(tc.SHARED_EGRESS, programs.program("to_port")),
-        )
-        devices = (device.index for device in interfaces.devices)
-        tunnels.attach(netlink, devices, programs, sealed=interfaces.sealed)
 
 
 def _connect(netlink: RouteSocket, near: Link, host: RouteSocket, far: Link) -> None:

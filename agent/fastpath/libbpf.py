@@ -12,8 +12,7 @@ import functools
 import os
 import struct
 from collections.abc import Iterator, Mapping
-from ctypes import c_bool, c_char_p, c_int, c_uint32, c_uint64, c_void_p
-from pathlib import Path
+from ctypes import c_bool, c_char_p, c_int, c_size_t, c_uint32, c_uint64, c_void_p
 from typing import Final, Self
 
 from swarm.errors import HostError
@@ -30,7 +29,7 @@ _ATTACH_OPTIONS: Final = struct.Struct("@NIi")  # sz, flags, replace_prog_fd
 _REPLACE: Final = 1 << 2
 _MAX_TCX: Final = 64
 """Maximum number of BPF programs on one tcx hook."""
-_MAP_INFO: Final = struct.Struct("=24x16s")  # name
+_MAP_INFO: Final = struct.Struct("=4xI16x16s")  # id, name
 _LRU_HASH: Final = 9
 _LRU_RESERVE: Final = 128
 """Number of an LRU map's free entries that each CPU may keep to itself (``LOCAL_FREE_TARGET``)."""
@@ -38,7 +37,7 @@ _LRU_RESERVE: Final = 128
 _SIGNATURES: Final = {
     "libbpf_set_print": (c_void_p, c_void_p),
     "libbpf_num_possible_cpus": (c_int,),
-    "bpf_object__open_file": (c_void_p, c_char_p, c_void_p),
+    "bpf_object__open_mem": (c_void_p, c_char_p, c_size_t, c_void_p),
     "bpf_object__load": (c_int, c_void_p),
     "bpf_object__close": (None, c_void_p),
     "bpf_object__find_map_by_name": (c_void_p, c_void_p, c_char_p),
@@ -72,16 +71,19 @@ class Programs:
     Attached programs stay loaded after it is closed.
 
     Args:
-        path: the object file.
+        content: the content of the object file.
         shared: descriptors of existing maps, which replace the file's maps of the same name.
         only_maps: create the maps, but spare the kernel the work of verifying the programs.
     """
 
-    def __init__(self, path: Path, shared: Mapping[str, int], *, only_maps: bool = False) -> None:
+    def __init__(
+        self, content: bytes, shared: Mapping[str, int], *, only_maps: bool = False
+    ) -> None:
         self._library = library = _load()
-        self._object = library.bpf_object__open_file(os.fsencode(path), None)
+        self._object = library.bpf_object__open_mem(content, len(content), None)
         if not self._object:
-            raise HostError(f"libbpf cannot read {path}: {os.strerror(ctypes.get_errno())}")
+            reason = os.strerror(ctypes.get_errno())
+            raise HostError(f"libbpf cannot read the compiled BPF programs: {reason}")
         try:
             self._enlarge_lru_maps()
             for name, descriptor in shared.items():
@@ -126,7 +128,7 @@ class Programs:
         return program_id
 
     def bind(self, program: str, name: str) -> None:
-        """Bind a map to a program that does not use it, so that :func:`maps_of` finds it."""
+        """Bind a map to a program that may not use it, so that :func:`maps_of` finds it."""
         result = self._library.bpf_prog_bind_map(self.program(program), self.map(name), None)
         _check(result, f"bind the map {name}")
 
@@ -147,7 +149,7 @@ def maps_of(program_id: int | None) -> Iterator[dict[str, int]]:
             for map_id in map_ids:
                 descriptor = _check(library.bpf_map_get_fd_by_id(map_id), "open a BPF map")
                 stack.callback(os.close, descriptor)
-                (name,) = _MAP_INFO.unpack(_info(descriptor, bytes(_MAP_INFO.size)))
+                _, name = _MAP_INFO.unpack(_info(descriptor, bytes(_MAP_INFO.size)))
                 maps[name.rstrip(b"\0").decode()] = descriptor
         yield maps
 
@@ -194,6 +196,12 @@ def tcx_detach(index: int, hook: int, program_id: int) -> None:
     with _opened(program_id) as program:
         if program is not None:
             _check(_load().bpf_prog_detach2(program, index, hook), "detach a BPF program")
+
+
+def id_of_map(descriptor: int) -> int:
+    """Return the kernel's id for a BPF map."""
+    map_id, _ = _MAP_INFO.unpack(_info(descriptor, bytes(_MAP_INFO.size)))
+    return int(map_id)
 
 
 def update(descriptor: int, key: bytes, value: bytes) -> None:

@@ -162,9 +162,14 @@ def plane_nft(network_id: str, commands: str) -> None:
 
 def forget_programs() -> None:
     """Be an installation that was built without a compiler."""
+    use_programs(Path("/nonexistent"))
+
+
+def use_programs(directory: Path) -> None:
+    """Have the next data plane load the BPF programs from another directory."""
     from agent.fastpath import fastpath
 
-    fastpath.PROGRAMS = Path("/nonexistent")
+    fastpath.PROGRAMS = directory
 
 
 def forget_tcx() -> None:
