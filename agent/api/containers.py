@@ -118,7 +118,7 @@ class Containers:
         network_id = networks.local.find(network).network.id
         for attachment in networks.attachments(container_id):
             if attachment.network_id == network_id:
-                await networks.detach(attachment.endpoint_id)
+                await networks.detacher.detach(attachment.endpoint_id)
                 await self._update_hosts_file(container_id)
                 return
         if not force:
@@ -157,7 +157,7 @@ class Containers:
         if not selected:
             raise NotFoundError(f"no such attached namespace: {reference}")
         for entry in reversed(selected):
-            await networks.detach(entry.endpoint_id)
+            await networks.detacher.detach(entry.endpoint_id)
 
     def endpoints(self, container_id: str | None = None) -> list[Attachment]:
         """Return the endpoints of this host, or of one container.
@@ -182,7 +182,7 @@ class Containers:
     async def _attach(self, request: AttachRequest, workload: Container) -> Attachment:
         labels = dict(workload.spec.labels)
         request = dataclasses.replace(request, netns=workload.netns_path, labels=labels)
-        return await self._member.networks().attach(request)
+        return await self._member.networks().connector.attach(request)
 
     async def _update_hosts_file(self, container_id: str) -> None:
         """Write the container's current addresses into its /etc/hosts."""
@@ -197,7 +197,7 @@ class Containers:
     async def _undo(self, attached: Iterable[Attachment]) -> None:
         for attachment in reversed(list(attached)):
             try:
-                await self._member.networks().detach(attachment.endpoint_id)
+                await self._member.networks().detacher.detach(attachment.endpoint_id)
             except SwarmError as error:
                 log.warning(
                     "container.undo.failed", endpoint=attachment.endpoint_id, reason=str(error)

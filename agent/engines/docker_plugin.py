@@ -213,12 +213,12 @@ class DockerPlugin:
                     self._driver.await_interface(networks, network.id, attachment)
                 elif (netns := self._driver.relocate(attachment.netns)) != attachment.netns:
                     for sibling in networks.attachments(attachment.container_id):
-                        await networks.change(sibling.endpoint_id, netns=netns)
+                        await networks.editor.change(sibling.endpoint_id, netns=netns)
         vanished = before.keys() - containers.keys()
-        networks.withdraw(before[endpoint_id] for endpoint_id in vanished)
+        networks.detacher.withdraw(before[endpoint_id] for endpoint_id in vanished)
         for endpoint_id in vanished:
             log.info("endpoint.vanished", endpoint=endpoint_id)
-            await networks.detach(endpoint_id)
+            await networks.detacher.detach(endpoint_id)
         remaining = before.keys() & containers.keys()
         standalone = {containers[key] for key in remaining if not before[key].service}
         for container_id in standalone - {""}:

@@ -403,14 +403,14 @@ class Driver:
         )
         wanted = await self._choose_gateway(pending, wanted, request.get("Options"))
         if task is None:
-            attachment = await networks.attach_reserved(wanted, pending.id)
+            attachment = await networks.connector.attach_reserved(wanted, pending.id)
         else:
-            attachment = await networks.attach_task(wanted, task.task_id, task.assigned)
+            attachment = await networks.connector.attach_task(wanted, task.task_id, task.assigned)
         self._pending = [held for held in self._pending if held is not pending]
         if pending.sysctls:
-            await networks.change(endpoint_id, user_sysctls=pending.sysctls)
+            await networks.editor.change(endpoint_id, user_sysctls=pending.sysctls)
         if container is not None and endpoint_id in container.aliases:
-            await networks.change(endpoint_id, **container.fields_of(endpoint_id))
+            await networks.editor.change(endpoint_id, **container.fields_of(endpoint_id))
         changes_mac = pending.mac not in {"", attachment.mac}
         if changes_mac and self._checks_mac():
             self._mac_changes[endpoint_id] = asyncio.Event()
@@ -520,7 +520,9 @@ class Driver:
         networks = self._gate.current
         if networks is not None:
             interface = INTERFACE_PREFIX + endpoint_id[:SHORT_ID]
-            await networks.unless_stalled(networks.hand_back(endpoint_id, interface))
+            await networks.detacher.unless_stalled(
+                networks.detacher.hand_back(endpoint_id, interface)
+            )
             await self._edit_hosts_file(endpoint_id, remove_address)
         return {}
 
@@ -534,13 +536,13 @@ class Driver:
         if networks is None:
             self._left.append(endpoint_id)
         else:
-            await networks.unless_stalled(networks.detach(endpoint_id))
+            await networks.detacher.unless_stalled(networks.detacher.detach(endpoint_id))
         return {}
 
     async def detach_left(self, networks: Networks) -> None:
         """Detach the endpoints that dockerd removed while the node's networks were down."""
         while self._left:
-            await networks.detach(self._left.popleft())
+            await networks.detacher.detach(self._left.popleft())
 
     def relocate(self, netns: str) -> str:
         """Rebase a namespace path onto dockerd's current root, which a restart may have changed."""
@@ -578,12 +580,12 @@ class Driver:
                 if not had_netns:
                     self._bridge.settled(attachment.endpoint_id)
                 if netns != attachment.netns:  # it joined before we noticed a restart of dockerd
-                    await networks.change(attachment.endpoint_id, netns=netns)
+                    await networks.editor.change(attachment.endpoint_id, netns=netns)
                     attachment = replace(attachment, netns=netns)
                 with contextlib.suppress(HostError):  # _finish tries again, and logs the error
-                    await networks.refresh_dns(attachment.container_id)
+                    await networks.editor.refresh_dns(attachment.container_id)
                 with contextlib.suppress(SwarmError):  # the task tries again, and reports the error
-                    await networks.attach_expected(attachment.container_id)
+                    await networks.connector.attach_expected(attachment.container_id)
                 name = await self._await_link(attachment.netns, mac or attachment.mac)
                 if may_change := self._mac_changes.get(attachment.endpoint_id):
                     await wait_for(may_change, RENAME_SECONDS)
@@ -609,9 +611,9 @@ class Driver:
         reason = None
         while (networks := self._gate.current) and networks.local.attachment(endpoint_id):
             try:
-                await networks.change(endpoint_id, waiting=False, interface=interface)
+                await networks.editor.change(endpoint_id, waiting=False, interface=interface)
                 if reason is not None:  # The change may have failed only in its update of DNS.
-                    await networks.refresh_dns(attachment.container_id)
+                    await networks.editor.refresh_dns(attachment.container_id)
                 self._end_setup(endpoint_id)
                 if attachment.service is None:  # Only standalone containers have unknown names.
                     await self._settled(docker_network, endpoint_id)

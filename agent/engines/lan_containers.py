@@ -207,7 +207,7 @@ class LanContainers:
         overlays = (own for own in self._networks.attachments() if own.sandbox in ids)
         for container_id in {*ids.values(), *(own.container_id for own in overlays)}:
             try:
-                await self._networks.refresh_dns(container_id)
+                await self._networks.editor.refresh_dns(container_id)
             except SwarmError as error:
                 log.warning("dns.update.failed", container=container_id, reason=str(error))
 

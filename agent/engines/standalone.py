@@ -98,5 +98,5 @@ class StandaloneContainers:
                     check_docker_labels(container.labels)
                 except InvalidArgumentError as error:  # too late to refuse the container
                     log.warning("policy.invalid", container=container.name, reason=str(error))
-                await networks.identify(endpoint_id, container.id)
-                await networks.change(endpoint_id, **container.fields_of(endpoint_id))
+                await networks.editor.identify(endpoint_id, container.id)
+                await networks.editor.change(endpoint_id, **container.fields_of(endpoint_id))

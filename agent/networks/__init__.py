@@ -1,21 +1,22 @@
 """The networks that containers on this node are attached to.
 
-``service`` builds and runs the components, and ``events`` handles updates from the managers. Start
-reading in ``networks``. Each step of an attach is one call in ``Networks._attach`` or
-``Networks._connect``:
+``service`` builds and runs the components, and ``events`` handles updates from the managers.
+``networks`` holds the components that the rest of the agent calls. Start reading in ``connector``.
+Each step of an attach is one call in ``Connector._attach`` or ``Connector._connect``:
 
 1. ``allocation``: a manager allocates the addresses (``AttachNetwork``) and sends them in a task.
    Meanwhile the container's DNS server starts (``container_dns``).
 2. ``local``: for a network's first endpoint on this node, the data plane creates the network,
    and the node joins it in gossip.
-3. ``attachment`` builds the endpoint's record, and ``files`` saves it for a restarted agent.
+3. ``attachment`` builds the endpoint's record, and ``store`` saves it in ``files``.
 4. :mod:`agent.policy` installs the container's rules, if the network has a policy. Then
    the endpoint's location is announced, so that other nodes can send packets to it.
 5. The data plane connects the container (:mod:`agent.dataplane`), and its ports are published.
 6. Its names are announced.
 
-A detach first withdraws the endpoint, and then does the rest in reverse. A network is removed from
-the node with its last endpoint.
+``detacher`` first withdraws an endpoint, and then does the rest in reverse. A network is removed
+from the node with its last endpoint. While an endpoint exists, ``editor`` changes its names and its
+interface, ``backends`` its task's state, and ``endpoint_ports`` its ports on this host.
 
 What is announced is derived from each endpoint's record and exposure, after every change to them.
 ``network`` derives the rows of the endpoint table (:mod:`agent.endpoints`), and ``own_entries`` the

@@ -78,14 +78,14 @@ class ManagerEvents:
         container_id = "" if task.spec.attachment is None else task.spec.attachment.container_id
         # The id of an engine's container differs from that of its reservation.
         container_id = self._networks.task_container(task.id) or container_id
-        async with self._networks.lock(container_id):  # an attach may be about to use it
+        async with self._networks.store.lock(container_id):  # an attach may be about to use it
             if self._networks.task_container(task.id) not in {"", container_id}:
                 self._operations.start(self._check_task(task))  # It has just been identified.
                 return
             for attachment in self._networks.attachments(container_id):
                 if attachment.attachment_id == task.id:
                     if task.desired_state > TaskState.RUNNING:
-                        await self._networks.detach_locked(attachment)
+                        await self._networks.detacher.detach_locked(attachment)
                     return
             if self._session.task(task.id) is not None:
                 self._allocations.release(task.id)
@@ -95,7 +95,7 @@ class ManagerEvents:
 
         If that is not possible, detach it: the addresses may belong to another endpoint soon.
         """
-        async with self._networks.locked(endpoint_id) as attachment:
+        async with self._networks.store.locked(endpoint_id) as attachment:
             if attachment is None or self._session.task(attachment.attachment_id) is not None:
                 return
             log.warning("attachment.lost", endpoint=endpoint_id, network=attachment.network_id)
@@ -108,12 +108,12 @@ class ManagerEvents:
                 return  # repeated after the next complete list of assignments
             except SwarmError as error:
                 log.warning("attachment.unavailable", endpoint=endpoint_id, reason=str(error))
-                await self._networks.detach_locked(attachment)
+                await self._networks.detacher.detach_locked(attachment)
                 return
             if set(task.networks[0].addresses) != set(attachment.addresses):
                 self._allocations.release(task.id)
-                await self._networks.detach_locked(attachment)
+                await self._networks.detacher.detach_locked(attachment)
                 return
-            self._networks.amend(attachment, attachment_id=task.id)
+            self._networks.store.amend(attachment, attachment_id=task.id)
             self._allocations.report(task.id, TaskState.RUNNING, attachment.shown_id)
             self._session.forget(attachment.attachment_id)

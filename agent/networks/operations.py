@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import structlog
 
 from swarm.errors import InvariantError, PreconditionError, UnavailableError
 
+P = ParamSpec("P")
 T = TypeVar("T")
+Owner = TypeVar("Owner", bound="HasOperations")
 
 log = structlog.get_logger(component="networks")
 
@@ -45,6 +47,23 @@ class Operations:
             operation.close()
         else:
             self.group.create_task(_logged(operation))
+
+
+class HasOperations(Protocol):
+    """A class whose methods can be decorated with :func:`operation`."""
+
+    operations: Operations
+
+
+def operation(
+    method: Callable[Concatenate[Owner, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Owner, P], Coroutine[Any, Any, T]]:
+    """Decorate a method so that it runs to completion even if its caller is cancelled."""
+
+    async def run(self: Owner, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self.operations.run(method(self, *args, **kwargs))
+
+    return run
 
 
 async def _outcome(operation: Coroutine[Any, Any, T]) -> T | Exception:

@@ -131,15 +131,15 @@ class NetworkService:
                 self._held.restored()
                 self._clients.restored()
                 group.create_task(self._unconfirmed.run())
-                group.create_task(self.networks.retry_lost_ports())
+                group.create_task(self.networks.ports.retry_lost())
                 local.restored.set()
                 self.events.check_tasks()
                 group.create_task(local.run())
                 group.create_task(local.exchange.follow_live_tasks(self._session))
                 while True:
                     await asyncio.sleep(NAMESPACE_CHECK)
-                    await self.networks.detach_vanished()
-                    await self.networks.repeat_failed_detaches()
+                    await self.networks.detacher.detach_vanished()
+                    await self.networks.detacher.repeat_failed_detaches()
             finally:
                 self._operations.group = None
                 self._held.close()
@@ -150,7 +150,7 @@ class NetworkService:
         self.endpoints_gone(gone)
         running = [saved for saved in self.networks.attachments() if saved.endpoint_id not in gone]
         for attachment in running:
-            await self.networks.restore_ports(attachment)
+            await self.networks.ports.restore(attachment)
             if attachment.service is None:
                 self._allocations.report(
                     attachment.attachment_id, TaskState.RUNNING, attachment.shown_id
@@ -174,18 +174,18 @@ class NetworkService:
                 await self._refresh_dns(self.networks.attachments())
 
     async def _refresh_dns(self, attachments: list[Attachment]) -> None:
-        updates = map(self.networks.refresh_dns, {own.container_id for own in attachments})
+        updates = map(self.networks.editor.refresh_dns, {own.container_id for own in attachments})
         for error in filter(None, await asyncio.gather(*updates, return_exceptions=True)):
             log.warning("dns.update.failed", reason=str(error))
 
     def endpoints_gone(self, endpoint_ids: Iterable[str]) -> None:
         """Detach endpoints whose network namespace has disappeared."""
         for endpoint_id in endpoint_ids:
-            self._operations.start(self.networks.detach(endpoint_id))
+            self._operations.start(self.networks.detacher.detach(endpoint_id))
 
     async def leave(self, within: float) -> None:
         """Disconnect everything. Managers have ``within`` seconds to confirm the releases."""
-        await self.networks.detach_all(self.networks.attachments())
+        await self.networks.detacher.detach_all(self.networks.attachments())
         await self._refresh_dns(self.networks.local.lans.set_networks(()))
         await self._allocations.wait_released(within)
         try:

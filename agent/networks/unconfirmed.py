@@ -50,8 +50,8 @@ class UnconfirmedEndpoints:
     async def adopt(self) -> None:
         """Decide about the saved endpoints of tasks, before the kernel's rules are written."""
         tasks = (own for own in self._networks.attachments() if own.service is not None)
-        self._networks.unconfirmed.update(endpoint.endpoint_id for endpoint in tasks)
-        if self._networks.unconfirmed:
+        self._networks.store.unconfirmed.update(endpoint.endpoint_id for endpoint in tasks)
+        if self._networks.store.unconfirmed:
             await self._check_processes()
 
     async def run(self) -> None:
@@ -66,14 +66,14 @@ class UnconfirmedEndpoints:
             self._networks.local.may_announce.set()
             while True:
                 if not self._of_tasks() and not self._hidden:
-                    await self._networks.changes.until(self._standalone)
+                    await self._networks.store.changes.until(self._standalone)
                     await self._watcher.engine_down()
                 await session.changes.changed(REVIEW_INTERVAL)
                 self._review_tasks()
                 await self._check_processes()
 
     def _of_tasks(self) -> list[Attachment]:
-        return self._networks.local.index.select(self._networks.unconfirmed)
+        return self._networks.local.index.select(self._networks.store.unconfirmed)
 
     def _containers_in_engine(self) -> set[str]:
         return {own.container_id for own in self._of_tasks() if own.owner.is_foreign}
@@ -127,7 +127,7 @@ class UnconfirmedEndpoints:
                 self._has_resumed.add(endpoint.endpoint_id)
             if self._is_unwanted(endpoint):
                 # The stage is saved, so that the next agent needs no manager to know this.
-                self._networks.set_stage(endpoint.container_id, Stage.DRAINING)
+                self._networks.backends.set_stage(endpoint.container_id, Stage.DRAINING)
 
     def _judge(self, endpoint: Attachment) -> tuple[Exposure, str]:
         """Return how much to announce about an unconfirmed endpoint, and why."""

@@ -18,7 +18,7 @@ of the routing mesh only when it has both:
 1. ``allocate_endpoint`` (:mod:`manager.cluster.endpoints`) reserves the port for the service.
 2. ``describe`` (:mod:`manager.rpc.ports`) lists the service's ports and allowlists for the nodes.
 3. ``PortDirectory.update`` saves them, so that a restarted agent needs no manager.
-4. On the task's node, ``Networks.set_stage`` (:mod:`agent.networks`) announces the task's ingress
+4. On its own node, ``TaskBackends.set_stage`` (:mod:`agent.networks`) announces the task's ingress
    endpoint and its ports in gossip.
 5. Either change runs ``RoutingMesh._update`` on each node. It asks ``MeshMembers`` what has
    changed, writes the mesh's rules, links the host to the ingress router, and then takes the

@@ -105,5 +105,5 @@ class DryContainer(ImageContainer):
         for endpoint in networks.expected.of_container(self._id):
             if not endpoint.bypasses_engine:
                 request = replace(endpoint.request, netns=netns)
-                await networks.attach_task(request, endpoint.task_id, endpoint.assigned)
+                await networks.connector.attach_task(request, endpoint.task_id, endpoint.assigned)
         return None

@@ -196,7 +196,9 @@ class _Rehearsal:
             await self._networks.clients.add_task(task, is_running=True)
             await container.start()
             if overlays(task):
-                self._networks.set_stage(self._networks.task_container(task.id), Stage.SERVING)
+                self._networks.backends.set_stage(
+                    self._networks.task_container(task.id), Stage.SERVING
+                )
                 await self._networks.local.balancer.flush_ports()
 
     async def _connect_standalone(self, task: Task, container_id: str) -> None:
@@ -212,6 +214,6 @@ class _Rehearsal:
                 netns=str(self._namespaces.path(task.id)),
                 outbound=False,
             )
-            self._networks.check_attach(request)
+            self._networks.connector.check_attach(request)
             await self._host.plugins.provide_docker(assigned)
-            await self._networks.attach_task(request, task.id, assigned)
+            await self._networks.connector.attach_task(request, task.id, assigned)

@@ -128,7 +128,7 @@ class AdoptedContainer(ImageContainer):
                 self._spare_id = self._id
                 self._id = old_id
         await self.stop(stop_grace_of(self._task))
-        await self._host.networks.require().detach_container(old_id)
+        await self._host.networks.require().detacher.detach_container(old_id)
         self._id = self._spare_id
         self._spare_id = old_id
         self.observed = None

@@ -55,17 +55,17 @@ class Backend:
 
     def set_stage(self, stage: Stage) -> None:
         if self._current.running:
-            self._networks.set_stage(self._id, stage)
+            self._networks.backends.set_stage(self._id, stage)
 
     def confirm(self) -> None:
         """Record that a task of an earlier agent runs, and is wanted."""
-        self._networks.confirm(self._id)
+        self._networks.backends.confirm(self._id)
 
     def announce_names(self) -> None:
-        self._networks.announce_names(self._id)
+        self._networks.backends.announce_names(self._id)
 
     def announce_balancing(self) -> None:
-        self._networks.set_balancing(self._id, spec.balancing_options(self._task()))
+        self._networks.backends.set_balancing(self._id, spec.balancing_options(self._task()))
 
     async def check_listening(self) -> bool:
         """Return whether the task listens. If so, it is never again announced as portless."""
@@ -76,7 +76,7 @@ class Backend:
         versions = await asyncio.to_thread(self._listening, attachments[0].netns, ports)
         if versions:
             self._has_listened = True
-            self._networks.set_portless(self._id, "")
+            self._networks.backends.set_portless(self._id, "")
         return bool(versions)
 
     @cached_property
@@ -103,11 +103,11 @@ class Backend:
         """
         if not self.may_be_portless:
             return False
-        return self._networks.has_only_portless_peers(self._id, self._digest)
+        return self._networks.backends.has_only_portless_peers(self._id, self._digest)
 
     def announce_portless(self) -> None:
         if self.may_be_portless:
-            self._networks.set_portless(self._id, self._digest)
+            self._networks.backends.set_portless(self._id, self._digest)
 
     async def check_sockets(self, *, is_late: bool) -> bool:
         """Announce changes to a running task's sockets. Return whether checking can stop."""
@@ -128,7 +128,7 @@ class Backend:
                 ports = spec.target_ports(self._task())
                 found = await asyncio.to_thread(versions_by_port, attachment.netns, ports)
                 ipv4_ports = [port for port, versions in found.items() if versions == {4}]
-                self._networks.set_ipv4_ports(self._id, ipv4_ports)
+                self._networks.backends.set_ipv4_ports(self._id, ipv4_ports)
                 return all(6 in versions for versions in found.values())
         return True
 
@@ -138,7 +138,7 @@ class Backend:
             return False
         if seconds > self._timing.takeover or not spec.target_ports(self._task()):
             return True
-        return not self._networks.has_other_backends(self._id, in_slot=True)
+        return not self._networks.backends.has_other_backends(self._id, in_slot=True)
 
     def _service_config(self) -> ServiceConfig | None:
         for attachment in self.attachments():
@@ -173,12 +173,14 @@ class Backend:
         loop = asyncio.get_running_loop()
 
         def worthwhile() -> bool:
-            return configured_grace is not None or self._networks.has_other_backends(container_id)
+            return configured_grace is not None or self._networks.backends.has_other_backends(
+                container_id
+            )
 
         deadline = loop.time() + timing.successor
         while not worthwhile() and not ended.done() and loop.time() < deadline:
             await asyncio.wait((ended,), timeout=timing.poll)
-        self._networks.set_stage(container_id, Stage.DRAINING)
+        self._networks.backends.set_stage(container_id, Stage.DRAINING)
         if not worthwhile():
             return
         started = loop.time()
@@ -188,7 +190,7 @@ class Backend:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):  # Counting may hang with the data plane.
                 while not ended.done() and worthwhile():
-                    if not await self._networks.count_connections(container_id):
+                    if not await self._networks.backends.count_connections(container_id):
                         break
                     await asyncio.wait((ended,), timeout=timing.propagation / 8)
         log.info("task.drained", task=self._task().id, seconds=round(loop.time() - started, 1))
@@ -202,9 +204,9 @@ class Backend:
     def withdraw_endpoints(self) -> None:
         """Stop announcing the endpoints of a process that has ended. A restart gets new ones."""
         if self._current.running:
-            self._networks.withdraw(self.attachments())
+            self._networks.detacher.withdraw(self.attachments())
 
     async def detach(self) -> None:
         """Remove the task's endpoints. If the networks have not started, this does nothing."""
         if self._current.running:
-            await self._networks.detach_container(self._id)
+            await self._networks.detacher.detach_container(self._id)

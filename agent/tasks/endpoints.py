@@ -85,9 +85,9 @@ async def connect_namespace(
             overlay_network(assigned.network)  # raises the error
     for endpoint in endpoints:
         request = replace(endpoint.request, netns=netns, outbound=True)
-        await networks.attach_task(request, task.id, endpoint.assigned)
+        await networks.connector.attach_task(request, task.id, endpoint.assigned)
     if not endpoints:
         return
     ports = spec.published_ports(task, PublishMode.HOST)
     if ports:
-        await networks.publish(endpoints[0].request.container_id, ports)
+        await networks.ports.publish(endpoints[0].request.container_id, ports)

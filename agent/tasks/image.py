@@ -292,7 +292,7 @@ class ImageContainer(EngineContainer):
 
     def _preparing_networks(self) -> contextlib.AbstractContextManager[None]:
         wanted = (assigned.network for assigned in overlays(self._task))
-        return self._host.networks.require().preparing(wanted)
+        return self._host.networks.require().connector.preparing(wanted)
 
     async def resume(self) -> None:
         await self._wiring.refresh()

@@ -121,4 +121,4 @@ class RestartWatch:
             return [attachment.endpoint_id for attachment in networks.attachments(container_id)]
 
         before = endpoint_ids()
-        await networks.changes.until(lambda: endpoint_ids() != before)
+        await networks.store.changes.until(lambda: endpoint_ids() != before)

@@ -206,7 +206,7 @@ class TaskRunner:
         if task.service_id not in session.unconfirmed_services or session.task(task.id) is not None:
             return False
         networks = self._host.networks.running
-        if networks is not None and networks.has_lost_address(task.id, session.tasks()):
+        if networks is not None and networks.backends.has_lost_address(task.id, session.tasks()):
             return False
         return not any(
             other.service_id == task.service_id

@@ -199,10 +199,10 @@ class Wiring:
     async def complete(self, container_id: str) -> None:
         """Give a started container the interfaces and ports that the engine does not set up."""
         await self._settled(container_id)
-        await self._networks.attach_expected(container_id)
+        await self._networks.connector.attach_expected(container_id)
         ports = spec.published_ports(self._task, PublishMode.HOST)
         if ports and self._gateway is not None and self._networks.attachments(container_id):
-            await self._networks.publish(container_id, ports)
+            await self._networks.ports.publish(container_id, ports)
 
     def _endpoints(
         self, container_id: str, container: specs_pb2.ContainerSpec
@@ -228,7 +228,7 @@ class Wiring:
                 attachment.waiting for attachment in self._networks.attachments(container_id)
             )
 
-        if not await self._networks.changes.until(is_settled, SETTLE_SECONDS):
+        if not await self._networks.store.changes.until(is_settled, SETTLE_SECONDS):
             raise DeadlineError(
                 f"the container's interfaces were not ready after {SETTLE_SECONDS:.0f} s; "
                 "the daemon's log has the reason"

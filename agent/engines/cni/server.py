@@ -132,15 +132,17 @@ class CniServer:
                 # If the networks are not running, the endpoint is released later, once its
                 # namespace is found to be gone.
                 if networks := await self._gate.wait():
-                    detach = networks.detach_interface(request.container_id, request.interface)
-                    await networks.unless_stalled(detach)
+                    detach = networks.detacher.detach_interface(
+                        request.container_id, request.interface
+                    )
+                    await networks.detacher.unless_stalled(detach)
             case "CHECK":
                 await self._check(request)
             case "GC":
                 # Other runtimes may share the network, so detach only containers whose namespace is
                 # gone.
                 if networks := await self._gate.wait():
-                    await networks.detach_vanished()
+                    await networks.detacher.detach_vanished()
             case "STATUS":
                 self._require_ready()
             case "create":
@@ -196,9 +198,9 @@ async def _attach(networks: Networks, request: AttachRequest) -> Attachment:
             if (attachment.netns, attachment.target) == (request.netns, request.target):
                 return attachment
             # The runtime was killed, and starts the container again in another namespace.
-            await networks.detach_interface(request.container_id, request.interface)
+            await networks.detacher.detach_interface(request.container_id, request.interface)
     has_route = await asyncio.to_thread(has_default_route, request.netns)
-    return await networks.attach(dataclasses.replace(request, outbound=not has_route))
+    return await networks.connector.attach(dataclasses.replace(request, outbound=not has_route))
 
 
 def _find(networks: Networks, container_id: str, interface: str) -> Attachment:

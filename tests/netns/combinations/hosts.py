@@ -198,10 +198,12 @@ class Host:
                 labels=_limits(app, Policy()),
                 outbound=bool(net.number),
             )
-            await self.networks.attach_task(request, box.name, _assigned(net, box.addresses(net)))
+            await self.networks.connector.attach_task(
+                request, box.name, _assigned(net, box.addresses(net))
+            )
         if app.publish == "host":
-            await self.networks.publish(container_id, ports)
-        self.networks.set_stage(container_id, Stage.SERVING)
+            await self.networks.ports.publish(container_id, ports)
+        self.networks.backends.set_stage(container_id, Stage.SERVING)
 
     async def enforce(self, message: policy_pb2.WatchPoliciesResponse) -> None:
         announced = dict(self.entries)

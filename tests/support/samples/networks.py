@@ -479,7 +479,7 @@ def service_request(**changes: Any) -> AttachRequest:
 
 async def service_endpoint(networks: Networks, address: str = "10.0.1.7/24") -> None:
     assigned = NetworkAttachment(network=network(1), addresses=(address,))
-    await networks.attach_task(service_request(), "t1", assigned)
+    await networks.connector.attach_task(service_request(), "t1", assigned)
 
 
 def published(world: SampleNode) -> EndpointRecord | None:

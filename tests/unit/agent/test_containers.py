@@ -75,6 +75,7 @@ class FakeRuntime:
 class FakeNetworks:
     def __init__(self) -> None:
         self.requests: list[AttachRequest] = []
+        self.connector = self
 
     async def attach(self, request: AttachRequest) -> Attachment:
         self.requests.append(request)

@@ -252,7 +252,7 @@ async def test_an_endpoint_survives_a_restart_of_the_agent(world: SampleNode) ->
     async with engine(again) as dockerd:
         (attachment,) = dockerd.networks.attachments()
         assert (attachment.owner, attachment.waiting) == (NetnsOwner.DOCKER, False)
-        await dockerd.networks.change(ENDPOINT, container_name="db", aliases=("sql",))
+        await dockerd.networks.editor.change(ENDPOINT, container_name="db", aliases=("sql",))
         record = published(again)
         assert record is not None
         assert (record.name, record.task_aliases) == ("db", ("sql", CONTAINER[:12]))
@@ -320,7 +320,7 @@ async def test_a_task_that_is_given_up_while_it_joins_does_not_start(world):
                 address = await dockerd.request_address("10.0.1.77")
                 await dockerd.create_endpoint(address, **{TASK_OPTION: "t1"})
                 joining = asyncio.create_task(dockerd.join())
-                await until(lambda: CONTAINER in dockerd.networks._locks)
+                await until(lambda: CONTAINER in dockerd.networks.store._locks)
         with pytest.raises(PreconditionError, match="task t1 has ended"):
             await joining
         assert not world.dataplane.endpoints
@@ -416,7 +416,7 @@ async def test_a_failing_setup_ends_with_its_endpoint(world, monkeypatch):
         await dockerd.create_endpoint(await dockerd.request_address())
         await dockerd.join()
         await until(lambda: len(errors) < 10**5)
-        await dockerd.networks.detach(ENDPOINT)
+        await dockerd.networks.detacher.detach(ENDPOINT)
     assert errors
 
 
@@ -428,8 +428,8 @@ async def test_a_placeholder_is_never_announced_and_gives_way_to_the_real_id(wor
         (unknown,) = networks.attachments()
         assert (published(world), unknown.names, unknown.shown_id) == (None, frozenset(), "")
         await asyncio.gather(
-            networks.identify(ENDPOINT, CONTAINER),
-            networks.change(ENDPOINT, container_name="web", labels={}),
+            networks.editor.identify(ENDPOINT, CONTAINER),
+            networks.editor.change(ENDPOINT, container_name="web", labels={}),
         )
         assert (published(world).name, published(world).task_aliases) == ("web", (CONTAINER[:12],))
         assert list(world.dns.served) == [CONTAINER]

@@ -35,7 +35,7 @@ async def test_the_error_without_a_session_says_why(
     world.session.last_error = "connection refused by 192.0.2.1:2377"
     async with world.start() as networks:
         with pytest.raises(UnavailableError, match=r"connection refused by 192.0.2.1:2377"):
-            await networks.attach(request())
+            await networks.connector.attach(request())
 
 
 @pytest.mark.usefixtures("steady_clock")
@@ -46,7 +46,7 @@ async def test_an_attachment_that_is_assigned_too_late_is_released(
     world.session.delay = True
     async with world.start() as networks:
         with pytest.raises(DeadlineError, match="backend1"):
-            await networks.attach(request())
+            await networks.connector.attach(request())
         world.session.assign(world.session.delayed[0])
         await until(lambda: ("release", "task2") in world.log)
 
@@ -60,9 +60,9 @@ async def test_an_attachment_that_is_assigned_during_another_attach_is_released(
     world.session.delay = True
     async with world.start() as networks:
         with pytest.raises(DeadlineError):
-            await networks.attach(request())
+            await networks.connector.attach(request())
         monkeypatch.undo()
-        waiting = asyncio.ensure_future(networks.attach(request("backend2")))
+        waiting = asyncio.ensure_future(networks.connector.attach(request("backend2")))
         await until(lambda: len(world.session.delayed) == 2)
         world.log.clear()
         for task in world.session.delayed:
@@ -106,7 +106,7 @@ async def test_an_attach_survives_the_end_of_the_session(
                 network().id, (address,) if address else ()
             )
         else:
-            attachment = await networks.attach(request(ipv4=address))
+            attachment = await networks.connector.attach(request(ipv4=address))
             task_id, found = attachment.attachment_id, attachment.addresses
         assert found[0].startswith(address)
         for task in session.delayed:
@@ -123,7 +123,7 @@ async def test_an_attach_without_a_new_session_ends_with_the_reason(
     world.session.errors = [UnavailableError("the session ended")]
     async with world.start() as networks:
         with pytest.raises(UnavailableError, match="the session ended"):
-            await networks.attach(request())
+            await networks.connector.attach(request())
 
 
 @pytest.mark.usefixtures("steady_clock")
@@ -148,13 +148,13 @@ async def test_an_attach_says_why_there_is_no_session(
         world.session.errors = [UnavailableError("the session ended")] * has_session_at_first
         world.session.active, world.session.last_error = active, reason
         with pytest.raises(UnavailableError) as raised:
-            await networks.attach(request())
+            await networks.connector.attach(request())
     assert str(raised.value) == prefix + reason
 
 
 async def test_an_attachment_that_is_assigned_before_the_reply_is_kept(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         world.service.events.assignments_complete()
         await asyncio.sleep(0)
     assert ("release", "task2") not in world.log
@@ -174,19 +174,19 @@ async def test_an_attach_does_not_search_all_tasks(
     async with world.start() as networks:
         await asyncio.sleep(0)
         monkeypatch.setattr(world.session, "tasks", counting)
-        await networks.attach(request())
-        await networks.attach(request(container_id="d" * 64, container_name="other"))
+        await networks.connector.attach(request())
+        await networks.connector.attach(request(container_id="d" * 64, container_name="other"))
         assert looked == []
         world.session.errors = [NotFoundError("gone")]
         with pytest.raises(NotFoundError, match="gone"):
-            await networks.attach(request("backend2"))
+            await networks.connector.attach(request("backend2"))
         assert looked == []
 
 
 async def test_a_rejected_attachment_has_the_managers_reason(world: SampleNode) -> None:
     world.session.delay = True
     async with world.start() as networks:
-        waiting = asyncio.ensure_future(networks.attach(request()))
+        waiting = asyncio.ensure_future(networks.connector.attach(request()))
         await until(lambda: bool(world.session.delayed))
         await asyncio.sleep(0)
         rejected = replace(
@@ -201,9 +201,9 @@ async def test_a_rejected_attachment_has_the_managers_reason(world: SampleNode) 
 async def test_releases_are_retried(world: SampleNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agent.networks.allocation.RETRY", 0.001)
     async with world.start() as networks:
-        attachment = await networks.attach(request())
+        attachment = await networks.connector.attach(request())
         world.session.detach_errors = [UnavailableError("away"), UnavailableError("still away")]
-        await networks.detach(attachment.endpoint_id)
+        await networks.detacher.detach(attachment.endpoint_id)
         await until(lambda: ("release", "task2") in world.log)
 
 
@@ -220,7 +220,7 @@ async def test_an_attachment_without_an_endpoint_is_released(world: SampleNode) 
 
 async def test_an_endpoint_is_detached_when_the_manager_stops_its_task(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         task = replace(world.session.known["task2"], desired_state=TaskState.SHUTDOWN)
         world.session.assign(task)
         await until(lambda: not networks.attachments())
@@ -228,7 +228,7 @@ async def test_an_endpoint_is_detached_when_the_manager_stops_its_task(world: Sa
 
 async def test_a_lost_attachment_is_allocated_again(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         world.session.known.clear()
         world.log.clear()
         world.service.events.assignments_complete()
@@ -243,7 +243,7 @@ async def test_a_lost_attachment_is_allocated_again(world: SampleNode) -> None:
 
 async def test_an_endpoint_whose_address_is_taken_is_detached(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         world.session.known.clear()
         world.session.errors = [ConflictError("address 10.0.1.2 is taken")]
         world.service.events.task_removed("task2")

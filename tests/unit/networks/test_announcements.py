@@ -47,7 +47,7 @@ def stalled(dataplane, *methods):
 
 async def serving(networks):
     await service_endpoint(networks)
-    networks.set_stage(CONTAINER, Stage.SERVING)
+    networks.backends.set_stage(CONTAINER, Stage.SERVING)
     return networks.attachments()[0].endpoint_id
 
 
@@ -60,7 +60,7 @@ async def test_gossip_that_starts_during_a_detach_gets_nothing(world):
     async with world.start(gossip=False) as networks:
         endpoint_id = await serving(networks)
         with stalled(world.dataplane, "detach"):
-            detach = asyncio.create_task(networks.detach(endpoint_id))
+            detach = asyncio.create_task(networks.detacher.detach(endpoint_id))
             await until(lambda: not networks.local.by_id[network().id].endpoints.rows)
             networks.local.set_gossip(world.gossip)
             assert not world.gossip.entries
@@ -73,9 +73,9 @@ async def test_an_endpoint_is_withdrawn_while_another_holds_the_networks_lock(wo
         await serving(networks)
         with stalled(world.dataplane, "attach", "detach"):
             other = request(container_id="d" * 64, container_name="other")
-            attach = asyncio.create_task(networks.attach(other))
+            attach = asyncio.create_task(networks.connector.attach(other))
             await until(lambda: len(networks.attachments()) == 2)
-            detach = asyncio.create_task(networks.detach_container(CONTAINER))
+            detach = asyncio.create_task(networks.detacher.detach_container(CONTAINER))
             await until(lambda: published(world) is None)
         await asyncio.gather(attach, detach)
         assert published(world).name == "other"
@@ -85,9 +85,9 @@ async def test_a_slow_change_does_not_bring_an_earlier_stage_back(world):
     async with world.start() as networks:
         endpoint_id = await serving(networks)
         with stalled(world.dataplane, "settle"):
-            change = asyncio.create_task(networks.change(endpoint_id, interface="eth7"))
-            await until(networks.lock(CONTAINER).locked)
-            networks.set_stage(CONTAINER, Stage.DRAINING)
+            change = asyncio.create_task(networks.editor.change(endpoint_id, interface="eth7"))
+            await until(networks.store.lock(CONTAINER).locked)
+            networks.backends.set_stage(CONTAINER, Stage.DRAINING)
         await change
         assert networks.attachments()[0].interface == "eth7"
         assert not is_backend(world)
@@ -105,13 +105,13 @@ async def test_a_withdrawn_endpoint_never_returns(world, seed):
 
         steps = [
             restart_gossip,
-            lambda: networks.set_stage(CONTAINER, Stage.SERVING),
-            lambda: networks.set_portless(CONTAINER, "digest"),
-            lambda: networks.confirm(CONTAINER),
+            lambda: networks.backends.set_stage(CONTAINER, Stage.SERVING),
+            lambda: networks.backends.set_portless(CONTAINER, "digest"),
+            lambda: networks.backends.confirm(CONTAINER),
             lambda: world.dataplane.on_mtu_limit(network().id),
             lambda: world.dataplane.on_new_mac(endpoint_id, "02:00:00:00:00:01"),
         ]
-        networks.withdraw(networks.attachments())
+        networks.detacher.withdraw(networks.attachments())
         for step in random.Random(seed).choices(steps, k=12):
             step()
             await asyncio.sleep(0)
@@ -123,13 +123,15 @@ async def test_an_engine_waits_only_once_for_a_slow_data_plane(world, monkeypatc
     async with world.start() as networks:
         endpoint_id = await serving(networks)
         with stalled(world.dataplane, "settle", "detach"):
-            monkeypatch.setattr("agent.networks.networks.DATAPLANE_TIMEOUT", 0.01)
-            await networks.unless_stalled(networks.hand_back(endpoint_id, "ov1"))
-            monkeypatch.setattr("agent.networks.networks.DATAPLANE_TIMEOUT", 3600)
-            await asyncio.wait_for(networks.unless_stalled(networks.detach(endpoint_id)), 60)
+            monkeypatch.setattr("agent.networks.detacher.DATAPLANE_TIMEOUT", 0.01)
+            await networks.detacher.unless_stalled(networks.detacher.hand_back(endpoint_id, "ov1"))
+            monkeypatch.setattr("agent.networks.detacher.DATAPLANE_TIMEOUT", 3600)
+            await asyncio.wait_for(
+                networks.detacher.unless_stalled(networks.detacher.detach(endpoint_id)), 60
+            )
             assert networks.attachments()
         await until(lambda: not networks.attachments())
-        await networks.unless_stalled(networks.detach(await serving(networks)))
+        await networks.detacher.unless_stalled(networks.detacher.detach(await serving(networks)))
         assert not networks.attachments(), "it waits again once the data plane has caught up"
 
 
@@ -138,7 +140,7 @@ async def test_an_engine_does_not_wait_for_a_stalled_detach(world):
         endpoint_id = await serving(networks)
         with stalled(world.dataplane, "detach"):
             world.dataplane.stalled_seconds = 20
-            await networks.unless_stalled(networks.detach(endpoint_id))
+            await networks.detacher.unless_stalled(networks.detacher.detach(endpoint_id))
             assert networks.attachments()
             assert not world.gossip.entries
         await until(lambda: not networks.attachments())
@@ -152,19 +154,19 @@ async def test_a_detach_that_the_kernel_has_refused_is_repeated(world, monkeypat
         await serving(networks)
         with monkeypatch.context() as patch:
             patch.setattr(world.dataplane, "detach", refuse)
-            await networks.detach_container(CONTAINER)
+            await networks.detacher.detach_container(CONTAINER)
         assert world.dataplane.endpoints
-        await networks.repeat_failed_detaches()
+        await networks.detacher.repeat_failed_detaches()
         assert not world.dataplane.endpoints
 
 
 async def test_an_address_is_detached_before_the_next_task_gets_it(world):
     async with world.start() as networks:
         await serving(networks)
-        networks.withdraw(networks.attachments())
+        networks.detacher.withdraw(networks.attachments())
         successor = replace(service_request(), container_id="d" * 64)
         assigned = NetworkAttachment(network=network(), addresses=("10.0.1.7/24",))
-        attachment = await networks.attach_task(successor, "t2", assigned)
+        attachment = await networks.connector.attach_task(successor, "t2", assigned)
         assert networks.attachments() == [attachment]
         assert list(world.dataplane.endpoints) == [attachment.endpoint_id]
 
@@ -222,7 +224,7 @@ async def test_a_task_without_a_process_stays_hidden_when_its_namespace_disappea
 async def test_the_engines_word_outweighs_an_invisible_process(restarted):
     restarted.empty_namespaces = {NETNS}
     async with gossiping(restarted) as networks:
-        networks.confirm(CONTAINER)
+        networks.backends.confirm(CONTAINER)
         assert is_backend(restarted)
 
 
@@ -270,7 +272,7 @@ async def test_without_a_manager_a_task_gives_way_to_its_replacement_once(restar
 @pytest.mark.parametrize("is_withdrawn", [False, True])
 async def test_a_returning_nodes_backends_remain_a_fallback_at_first(world, is_withdrawn):
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         rows = networks.local.by_id[network().id].endpoints.rows
         backend = remote_task("web.1.t1")
         networks.local.entry_changed(peer_change("k", "10.0.1.9/24"))
@@ -300,7 +302,7 @@ def lose_backend(world, networks):
 
 async def test_an_absent_nodes_backend_remains_a_fallback_across_a_restart(world):
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         backend = lose_backend(world, networks)
         await asyncio.sleep(0)
     async with world.restarted().start() as networks:
@@ -323,7 +325,7 @@ async def test_a_saved_backend_that_its_live_node_does_not_repeat_is_a_fallback(
 ):
     backend = remote_task("web.1.t1")
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.entry_changed(backend)
         await asyncio.sleep(0)
     async with world.restarted().start() as networks:
@@ -349,7 +351,7 @@ async def test_a_task_without_a_process_is_no_backend_while_the_kernel_is_adopte
 
 async def test_a_node_that_stops_again_right_after_its_return_stays_a_fallback(world):
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         rows = networks.local.by_id[network().id].endpoints.rows
         backend = lose_backend(world, networks)
         world.gossip.states["other"] = MemberState.SUSPECT
@@ -370,5 +372,5 @@ async def test_a_router_whose_removal_fails_does_not_keep_its_backends(world):
             raise HostError("busy")
 
         world.dataplane.remove_network = refuse_once
-        await networks.detach(endpoint_id)
+        await networks.detacher.detach(endpoint_id)
         await until(lambda: not world.dataplane.networks and not networks.error)

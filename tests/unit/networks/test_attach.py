@@ -54,7 +54,7 @@ async def test_other_nodes_learn_the_location_first_and_the_name_once_it_works(
 ) -> None:
     early = tables_during(world, "attach")
     async with world.start() as networks:
-        attachment = await networks.attach(request(aliases=("api",)))
+        attachment = await networks.connector.attach(request(aliases=("api",)))
     assert attachment.addresses == ("10.0.1.2/24",)
     assert attachment.mac == "02:42:0a:00:01:02"
     assert attachment.interface == "eth0"
@@ -84,8 +84,8 @@ async def test_a_detach_stops_the_senders_first_and_leaves_nothing(world: Sample
 
     world.session.detach_network = release_if_unused
     async with world.start() as networks:
-        attachment = await networks.attach(request())
-        await networks.detach(attachment.endpoint_id)
+        attachment = await networks.connector.attach(request())
+        await networks.detacher.detach(attachment.endpoint_id)
         await until(lambda: not world.session.known)
     assert not late
     assert not world.dataplane.endpoints
@@ -100,38 +100,40 @@ async def test_a_detach_stops_the_senders_first_and_leaves_nothing(world: Sample
 
 async def test_a_network_stays_while_it_has_endpoints(world: SampleNode) -> None:
     async with world.start() as networks:
-        first = await networks.attach(request())
-        await networks.attach(request(container_id="d" * 64, container_name="other"))
-        await networks.detach(first.endpoint_id)
+        first = await networks.connector.attach(request())
+        await networks.connector.attach(request(container_id="d" * 64, container_name="other"))
+        await networks.detacher.detach(first.endpoint_id)
         assert network().id in world.dataplane.networks
         assert network().id in world.gossip.joined
 
 
 async def test_the_first_network_has_the_default_route(world: SampleNode) -> None:
     async with world.start() as networks:
-        one = await networks.attach(request("backend1"))
-        two = await networks.attach(request("backend2"))
+        one = await networks.connector.attach(request("backend1"))
+        two = await networks.connector.attach(request("backend2"))
         assert (one.interface, two.interface) == ("eth0", "eth1")
         assert (one.default_route, two.default_route) == (True, False)
         assert world.dns.served[CONTAINER] == (network(1).id, network(2).id)
-        await networks.detach(one.endpoint_id)
-        again = await networks.attach(request("backend1"))
+        await networks.detacher.detach(one.endpoint_id)
+        again = await networks.connector.attach(request("backend1"))
         assert again.interface == "eth0"
 
 
 async def test_a_namespace_keeps_its_default_route(world: SampleNode) -> None:
     async with world.start() as networks:
-        attachment = await networks.attach(request(owner=NetnsOwner.OTHER, outbound=False))
+        attachment = await networks.connector.attach(
+            request(owner=NetnsOwner.OTHER, outbound=False)
+        )
     assert not attachment.default_route
 
 
 async def test_a_namespace_that_vanished_is_detached(world: SampleNode) -> None:
     """An engine that was killed does not detach its containers."""
     async with world.start() as networks:
-        await networks.attach(request(owner=NetnsOwner.OTHER, netns="/proc/self/ns/net"))
+        await networks.connector.attach(request(owner=NetnsOwner.OTHER, netns="/proc/self/ns/net"))
         gone = {"container_id": "d" * 64, "netns": "/run/netns/none"}
-        await networks.attach(request(owner=NetnsOwner.OTHER, **gone))
-        await networks.detach_vanished()
+        await networks.connector.attach(request(owner=NetnsOwner.OTHER, **gone))
+        await networks.detacher.detach_vanished()
         assert [each.container_id for each in networks.attachments()] == [CONTAINER]
         await until(lambda: ("release", "task3") in world.log)
 
@@ -141,7 +143,7 @@ async def test_an_engine_reserves_the_ports_of_its_containers(world: SampleNode)
         engine.bind(("", 0))
         number = engine.getsockname()[1]
         async with world.start() as networks:
-            attachment = await networks.attach(
+            attachment = await networks.connector.attach(
                 request(owner=NetnsOwner.OTHER, publish=(f"{number}:80/tcp",))
             )
         assert attachment.published == (f"{number}:80/tcp",)
@@ -149,7 +151,7 @@ async def test_an_engine_reserves_the_ports_of_its_containers(world: SampleNode)
 
 async def test_a_chosen_mac_is_used(world: SampleNode) -> None:
     async with world.start() as networks:
-        attachment = await networks.attach(request(mac="02:00:00:00:00:07"))
+        attachment = await networks.connector.attach(request(mac="02:00:00:00:00:07"))
     assert attachment.mac == "02:00:00:00:00:07"
 
 
@@ -157,18 +159,18 @@ async def test_internal_networks_have_no_upstream_name_servers(world: SampleNode
     inside = network(1)
     world.session.networks["backend1"] = replace(inside, spec=replace(inside.spec, internal=True))
     async with world.start() as networks:
-        await networks.attach(request(upstreams=("192.0.2.53",)))
+        await networks.connector.attach(request(upstreams=("192.0.2.53",)))
         assert world.dns.upstreams[CONTAINER] == ()
-        await networks.attach(request("backend2"))
+        await networks.connector.attach(request("backend2"))
         assert world.dns.upstreams[CONTAINER] == ("192.0.2.53",)
 
 
 async def test_a_second_attach_to_a_network_is_rejected(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         for target in ("backend1", network().id):
             with pytest.raises(ConflictError, match="already on network"):
-                await networks.attach(request(target))
+                await networks.connector.attach(request(target))
 
 
 @pytest.mark.parametrize(
@@ -187,18 +189,18 @@ async def test_a_second_attach_to_a_network_is_rejected(world: SampleNode) -> No
 async def test_invalid_requests_are_rejected(world: SampleNode, changes: dict[str, Any]) -> None:
     async with world.start() as networks:
         with pytest.raises(InvalidArgumentError):
-            await networks.attach(request(**changes))
+            await networks.connector.attach(request(**changes))
     assert world.log == []
 
 
 async def test_the_manager_reports_an_unknown_network(world: SampleNode) -> None:
     async with world.start() as networks:
         with pytest.raises(NotFoundError, match="network nope not found"):
-            await networks.attach(request("nope"))
+            await networks.connector.attach(request("nope"))
         assert world.dns.served == {}
-        await networks.attach(request())
+        await networks.connector.attach(request())
         with pytest.raises(NotFoundError, match="network nope not found"):
-            await networks.attach(request("nope"))
+            await networks.connector.attach(request("nope"))
         assert world.dns.served == {CONTAINER: (network().id,)}
 
 
@@ -209,9 +211,9 @@ async def test_a_drained_node_accepts_containers_if_its_managers_do(world: Sampl
         )
         world.session.errors.append(PreconditionError("node n1 accepts no attachments"))
         with pytest.raises(SwarmError, match="availability is drain") as refusal:
-            await networks.attach(request())
+            await networks.connector.attach(request())
         assert refusal.value.retryable  # so the container is started again
-        assert (await networks.attach(request())).addresses
+        assert (await networks.connector.attach(request())).addresses
 
 
 @pytest.mark.parametrize("step", ["put_network", "attach"])
@@ -219,7 +221,7 @@ async def test_an_attach_that_the_kernel_refuses_is_undone(world: SampleNode, st
     world.dataplane.errors[step] = [HostError("no VXLAN in this kernel")]
     async with world.start() as networks:
         with pytest.raises(HostError, match="no VXLAN"):
-            await networks.attach(request())
+            await networks.connector.attach(request())
         await until(lambda: ("release", "task2") in world.log)
         assert networks.attachments() == []
         assert networks.local.in_use() == []
@@ -227,17 +229,17 @@ async def test_an_attach_that_the_kernel_refuses_is_undone(world: SampleNode, st
         assert world.gossip.joined == set()
         assert world.dns.served == {}
         assert ("report", "task2", "FAILED") in world.log
-        await networks.attach(request())
+        await networks.connector.attach(request())
 
 
 async def test_a_failed_attach_withdraws_the_published_location(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request(container_id="d" * 64, container_name="other"))
+        await networks.connector.attach(request(container_id="d" * 64, container_name="other"))
         before = dict(world.gossip.entries)
         world.log.clear()
         world.dataplane.errors["attach"] = [HostError("no veth in this kernel")]
         with pytest.raises(HostError, match="no veth"):
-            await networks.attach(request())
+            await networks.connector.attach(request())
         assert ("put", PEER_TABLE) in world.log
         assert world.gossip.entries == before
 
@@ -246,7 +248,7 @@ async def test_without_a_dns_server_the_attachment_is_released(world: SampleNode
     world.dns.errors = [HostError("no nftables")]
     async with world.start() as networks:
         with pytest.raises(HostError, match="no nftables"):
-            await networks.attach(request())
+            await networks.connector.attach(request())
         await until(lambda: ("release", "task2") in world.log)
         assert not [entry for entry in world.log if entry[0] in {"put_network", "attach"}]
         assert world.run.attachments() == []
@@ -255,7 +257,7 @@ async def test_without_a_dns_server_the_attachment_is_released(world: SampleNode
 async def test_an_attach_continues_if_the_caller_is_cancelled(world: SampleNode) -> None:
     world.session.delay = True
     async with world.start() as networks:
-        calling = asyncio.ensure_future(networks.attach(request()))
+        calling = asyncio.ensure_future(networks.connector.attach(request()))
         await until(lambda: bool(world.session.delayed))
         calling.cancel()
         await asyncio.wait({calling})
@@ -271,19 +273,19 @@ async def test_an_attach_with_a_port_in_use_is_undone(world: SampleNode) -> None
         number = holder.getsockname()[1]
         async with world.start() as networks:
             with pytest.raises(ConflictError, match=str(number)):
-                await networks.attach(request(publish=(f"{number}:80/tcp",)))
+                await networks.connector.attach(request(publish=(f"{number}:80/tcp",)))
             assert not networks.attachments()
             assert not world.dataplane.endpoints
             await until(lambda: ("release", "task2") in world.log)
-            attachment = await networks.attach(request(publish=("0:80/tcp",)))
+            attachment = await networks.connector.attach(request(publish=("0:80/tcp",)))
             assert attachment.published
             assert attachment.published[0].endswith(":80/tcp")
 
 
 async def test_leaving_detaches_everything(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request("backend1"))
-        await networks.attach(request("backend2"))
+        await networks.connector.attach(request("backend1"))
+        await networks.connector.attach(request("backend2"))
         await world.service.leave(1.0)
         assert networks.attachments() == []
         assert {entry for entry in world.log if entry[0] == "release"} == {

@@ -12,7 +12,7 @@ async def test_leaving_does_not_wait_for_managers_that_are_gone(tmp_path, monkey
     monkeypatch.setattr(allocation, "RELEASE_POLL", 0.01)
     world = SampleNode(tmp_path)
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         world.session.up.clear()
         world.session.last_error = "connection refused"
         await world.service.leave(3600)
@@ -25,7 +25,7 @@ async def test_running_containers_follow_the_hosts_name_servers(tmp_path, monkey
     monkeypatch.setattr("agent.networks.service.RESOLV_CONF_POLL", 0.001)
     world = SampleNode(tmp_path)
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         assert "192.0.2.1" in str(world.dns.upstreams)
         servers[0] = "192.0.2.2"
         await until(lambda: "192.0.2.2" in str(world.dns.upstreams))

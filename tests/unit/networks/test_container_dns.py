@@ -16,7 +16,9 @@ async def test_tasks_and_dockers_containers_have_dockers_order(world, order, kin
     world.session.networks |= {"backend1": internal, "backend3": network(3)}
     async with world.start() as networks:
         for number in order:
-            await networks.attach(request(f"backend{number}", netns="/proc/self/ns/net", **kind))
+            await networks.connector.attach(
+                request(f"backend{number}", netns="/proc/self/ns/net", **kind)
+            )
         wanted = (2, 3, 1) if kind else order
         assert world.dns.served[CONTAINER] == tuple(network(number).id for number in wanted)
 
@@ -25,8 +27,8 @@ async def test_servers_on_a_containers_networks_are_asked_from_inside(world):
     world.session.networks["backend2"] = network(2, **{"overswarm.routes": "10.9.0.0/16 via vpn"})
     servers = ("10.0.2.53", "10.9.0.53", "192.0.2.53")
     async with world.start() as networks:
-        await networks.attach(request(upstreams=servers))
+        await networks.connector.attach(request(upstreams=servers))
         assert world.dns.upstreams[CONTAINER] == servers
-        await networks.attach(request("backend2"))
+        await networks.connector.attach(request("backend2"))
         inside = ("overlay:10.0.2.53", "overlay:10.9.0.53")
         assert world.dns.upstreams[CONTAINER] == (*inside, "192.0.2.53")

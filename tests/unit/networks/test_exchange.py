@@ -44,7 +44,7 @@ from swarm.settings.balancing import Balancing
 
 async def test_remote_endpoints_and_names_are_applied(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         networks.local.exchange.entry_changed(name_change("k1", "db", "10.0.1.9"))
         await world.dataplane.updated.wait()
@@ -55,7 +55,7 @@ async def test_remote_endpoints_and_names_are_applied(world: SampleNode) -> None
 
 async def test_many_remote_endpoints_are_updated_in_one_batch(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         for host in range(20, 120):
             networks.local.exchange.entry_changed(peer_change(f"k{host}", f"10.0.1.{host}/24"))
         await world.dataplane.updated.wait()
@@ -69,7 +69,7 @@ async def test_remote_endpoints_that_the_kernel_refuses_are_tried_again(
     monkeypatch.setattr("agent.networks.local.REMOTE_RETRY", 0.01)
     world.dataplane.errors["peer"] = [HostError("no buffer space available")]
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         for host in range(20, 20 + count):
             networks.local.exchange.entry_changed(peer_change(f"k{host}", f"10.0.1.{host}/24"))
         while len(world.dataplane.peers) < count:  # the first attempt leaves one out
@@ -79,7 +79,7 @@ async def test_remote_endpoints_that_the_kernel_refuses_are_tried_again(
 
 async def test_own_entries_and_unknown_networks_are_ignored(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24", owner="self"))
         networks.local.exchange.entry_changed(
             replace(peer_change("k1", "10.0.1.9/24"), network="elsewhere")
@@ -90,7 +90,7 @@ async def test_own_entries_and_unknown_networks_are_ignored(world: SampleNode) -
 
 async def test_invalid_entries_are_rejected(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         for table in (PEER_TABLE, ENDPOINT_TABLE):
             change = replace(peer_change("k1", "10.0.1.9/24"), table=table, value=b"\xff\xff")
             networks.local.exchange.entry_changed(change)
@@ -105,7 +105,7 @@ async def test_entries_of_a_dead_node_expire(
 ) -> None:
     monkeypatch.setattr("agent.networks.absent_peers.GONE_AFTER", 0.02)
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         await world.dataplane.updated.wait()
         world.dataplane.updated.clear()
@@ -122,7 +122,7 @@ async def test_entries_of_a_removed_node_are_dropped_when_it_is_dead(
 ) -> None:
     """It will not return. Without its endpoints, its packets are not accepted any more."""
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         await until(lambda: len(world.dataplane.peers) == 1)
 
@@ -150,7 +150,7 @@ async def test_remote_endpoints_expire_sooner_on_the_ingress_network(
         world.service.events.node_changed(ingress_node())
         await until(lambda: bool(identities(world)))
         world.session.networks["backend2"] = network(2)
-        await networks.attach(request(target="backend2"))
+        await networks.connector.attach(request(target="backend2"))
         changes = [
             peer_change("k1", "10.0.1.9/24"),
             replace(peer_change("k2", "10.0.2.9/24"), network=ordinary),
@@ -188,7 +188,7 @@ async def test_backends_of_dead_nodes_are_the_last_choice(
         return set() if found is None else {str(each) for each in found.targets}
 
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(record_change("k1", "10.0.1.9", "other"))
         networks.local.exchange.entry_changed(record_change("k2", "10.0.1.10", "third"))
         assert slots() == {"10.0.1.9", "10.0.1.10"}
@@ -216,7 +216,7 @@ async def test_names_of_an_absent_agent_stay_while_its_host_answers(
     world.dataplane.alive.add(ipaddress.ip_address("192.0.2.20"))
     changes = [peer_change("k1", "10.0.1.9/24"), name_change("k1", "db", "10.0.1.9")]
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         for change in changes:
             networks.local.exchange.entry_changed(change)
         world.gossip.states["other"] = MemberState.DEAD
@@ -262,7 +262,7 @@ async def test_names_return_with_their_host_unless_the_address_is_reused(
     changes = [name_change("k1", "db", "10.0.1.9"), peer_change("k1", "10.0.1.9/24")]
     async with world.start() as networks:
         exchange = networks.local.exchange
-        await networks.attach(request())
+        await networks.connector.attach(request())
         world.gossip.states["other"] = MemberState.DEAD
         for change in (*changes, *(replace(it, kind=ChangeKind.DELETE) for it in changes)):
             exchange.entry_changed(change)
@@ -295,7 +295,7 @@ async def test_clients_with_affinity_stay_for_as_long_as_a_restart_may_take(worl
     world.dataplane.alive.add(ipaddress.ip_address("192.0.2.20"))
     stopped = backend("k1", "10.0.1.9", "other")
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         for change in (*stopped, *backend("k2", "10.0.1.10", "third")):
             networks.local.exchange.entry_changed(change)
         before = slots()
@@ -311,7 +311,7 @@ async def test_clients_with_affinity_stay_for_as_long_as_a_restart_may_take(worl
 
 async def test_entries_of_a_node_that_returns_stay(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         await world.dataplane.updated.wait()
         world.dataplane.updated.clear()
@@ -325,7 +325,7 @@ async def test_entries_of_a_node_that_returns_stay(world: SampleNode) -> None:
 
 async def test_entries_that_a_live_node_deletes_are_removed_at_once(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         await world.dataplane.updated.wait()
         world.dataplane.updated.clear()
@@ -337,7 +337,7 @@ async def test_entries_that_a_live_node_deletes_are_removed_at_once(world: Sampl
 
 async def test_all_endpoints_are_published_when_gossip_starts(world: SampleNode) -> None:
     async with world.start(gossip=False) as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         assert not world.gossip.entries
         networks.local.set_gossip(world.gossip)
         assert {table for table, _, _ in world.gossip.entries} == {PEER_TABLE, ENDPOINT_TABLE}
@@ -355,7 +355,7 @@ async def test_a_network_that_has_grown(world: SampleNode) -> None:
         ipam=replace(old.ipam, configs=(*old.ipam.configs, more)),
     )
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.9.9/22"))
         networks.local.exchange.entry_changed(name_change("k1", "db", "10.0.9.9"))
         assert world.names.lookup([old.id], "db", "A") is None
@@ -365,7 +365,7 @@ async def test_a_network_that_has_grown(world: SampleNode) -> None:
         await until(lambda: (old.id, ipaddress.ip_address("10.0.9.9")) in world.dataplane.peers)
         assert world.dataplane.networks[old.id].vnis == {4097, 4444}
         assert world.names.lookup([old.id], "db", "A")
-        await networks.attach(request(container_id="d" * 64))
+        await networks.connector.attach(request(container_id="d" * 64))
         assert world.dataplane.networks[old.id].vnis == {4097, 4444}
     assert world.run.networks() == [grown]
 
@@ -375,7 +375,7 @@ async def test_a_restored_network_waits_for_the_endpoints_in_a_lost_subnet(world
     other = IPAMConfig(family=IPAMFamily.IPV4, subnet="10.0.8.0/22", gateway="10.0.8.1")
     without_subnet = replace(same, ipam=replace(same.ipam, configs=(other,)))
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         local = networks.local.by_id[same.id]
         await networks.local.follow(without_subnet)
         assert local.network == network()
@@ -387,10 +387,10 @@ async def test_a_restored_network_waits_for_the_endpoints_in_a_lost_subnet(world
 async def test_an_address_that_is_given_away_is_noticed(world: SampleNode, holder: str) -> None:
     """That happens after a restore from a backup that lacks the address's owner."""
     async with world.start() as networks:
-        own = await networks.attach(request())
+        own = await networks.connector.attach(request())
         exchange, (address,), assigned = networks.local.exchange, own.addresses, []
         exchange.entry_changed(peer_change("k1", "10.0.1.99/24"))
-        assert not networks.has_lost_address(own.attachment_id, assigned)
+        assert not networks.backends.has_lost_address(own.attachment_id, assigned)
         if holder == "remote endpoint":
             exchange.entry_changed(peer_change("k2", address))
         elif holder == "service":
@@ -402,4 +402,4 @@ async def test_an_address_that_is_given_away_is_noticed(world: SampleNode, holde
         else:
             attachment = NetworkAttachment(network=network(), addresses=(address,))
             assigned.append(Task(id="other", networks=(attachment,)))
-        assert networks.has_lost_address(own.attachment_id, assigned)
+        assert networks.backends.has_lost_address(own.attachment_id, assigned)

@@ -28,8 +28,8 @@ async def test_a_task_costs_the_same_beside_many_others(world):
         task = endpoint(number)
         stack.enter_context(networks.expected.expecting(task.request.container_id, [task]))
         assert networks.expected.with_address(network().id, f"10.0.1.{number}") is task
-        await networks.attach_task(task.request, task.task_id, task.assigned)
-        networks.set_stage(networks.task_container(task.task_id), Stage.SERVING)
+        await networks.connector.attach_task(task.request, task.task_id, task.assigned)
+        networks.backends.set_stage(networks.task_container(task.task_id), Stage.SERVING)
 
     costs = []
     async with world.start() as networks, contextlib.AsyncExitStack() as others:
@@ -39,7 +39,7 @@ async def test_a_task_costs_the_same_beside_many_others(world):
             await asyncio.sleep(0.01)
             with counting_lines() as lines, contextlib.ExitStack() as stack:
                 await start(stack, 250)
-                await networks.detach_container(networks.task_container("t250"))
+                await networks.detacher.detach_container(networks.task_container("t250"))
                 world.service.events.task_removed("t250")
                 assert not networks.error
             costs.append(lines)
@@ -53,18 +53,18 @@ async def test_indexes_and_announcements_equal_a_full_computation(world, seed):
         local = networks.local
         for step in range(60):
             task = endpoint(rng.randrange(2, 6), rng.randrange(1, 3))
-            own = await networks.attach_task(task.request, task.task_id, task.assigned)
+            own = await networks.connector.attach_task(task.request, task.task_id, task.assigned)
             match rng.randrange(5):
                 case 0:
-                    await networks.detach(own.endpoint_id)
+                    await networks.detacher.detach(own.endpoint_id)
                 case 1:
-                    networks.withdraw([own])
+                    networks.detacher.withdraw([own])
                 case 2:
-                    networks.amend(own, attachment_id=f"t{step}", netns=f"/{step}")
+                    networks.store.amend(own, attachment_id=f"t{step}", netns=f"/{step}")
                 case 3:
-                    await networks.change(own.endpoint_id, aliases=(f"a{step}",))
+                    await networks.editor.change(own.endpoint_id, aliases=(f"a{step}",))
                 case _:
-                    networks.set_stage(own.container_id, rng.choice(list(Stage)))
+                    networks.backends.set_stage(own.container_id, rng.choice(list(Stage)))
             everything = [each for net in local.in_use() for each in net.attachments.values()]
             everything.sort(key=lambda each: each.order)
             assert networks.attachments() == everything

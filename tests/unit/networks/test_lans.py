@@ -85,7 +85,7 @@ async def test_names_and_links_outlast_the_agent_until_gossip_denies_them(world)
 async def test_saved_names_of_a_stopped_daemon_stay_until_its_node_is_removed(world, monkeypatch):
     monkeypatch.setattr(absent_peers, "CUT_OFF_AFTER", 0.01)
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.lans.set_networks([LAN])
         networks.local.entry_changed(peer_change("k1", "10.0.1.9/24"))
         networks.local.entry_changed(far())
@@ -122,7 +122,9 @@ async def test_a_container_has_one_server_even_with_a_placeholder_id(world, over
     async with world.start() as networks:
         networks.local.lans.set_networks([LAN])
         networks.local.lans.set_endpoints(CONTAINER, [OWN])
-        await networks.refresh_dns(CONTAINER)
-        await networks.attach(request(container_id=overlay_id, netns=OWN.netns, owner=OWN.owner))
-        await networks.refresh_dns(CONTAINER)
+        await networks.editor.refresh_dns(CONTAINER)
+        await networks.connector.attach(
+            request(container_id=overlay_id, netns=OWN.netns, owner=OWN.owner)
+        )
+        await networks.editor.refresh_dns(CONTAINER)
         assert world.dns.served == {overlay_id: (LAN.id, network().id)}

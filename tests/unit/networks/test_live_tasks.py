@@ -42,7 +42,7 @@ async def test_unlisted_tasks_are_withdrawn_until_their_node_confirms_them(
     world.dataplane.alive.add(ipaddress.ip_address("192.0.2.20"))
     world.session.unconfirmed_services = frozenset({"restored"})
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         exchange, overlay = networks.local.exchange, networks.local.find(network().id)
 
         def in_use():

@@ -29,7 +29,7 @@ from swarm.model import (
 
 async def test_a_restart_changes_nothing(world: SampleNode) -> None:
     async with world.start() as networks:
-        before = await networks.attach(request(aliases=("api",)))
+        before = await networks.connector.attach(request(aliases=("api",)))
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         networks.local.exchange.entry_changed(name_change("k1", "db", "10.0.1.9"))
         await world.dataplane.updated.wait()
@@ -49,7 +49,7 @@ async def test_a_restart_changes_nothing(world: SampleNode) -> None:
 
 async def test_a_container_that_has_exited_meanwhile_is_detached(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
     fresh = world.restarted()
     fresh.dataplane.kernel.clear()
     async with fresh.start() as networks:
@@ -63,7 +63,7 @@ async def test_a_network_that_was_not_restored_is_reported_until_it_is(
     world: SampleNode, end
 ) -> None:
     async with world.start() as networks:
-        attachment = await networks.attach(request())
+        attachment = await networks.connector.attach(request())
     fresh, name = world.restarted(), network().spec.annotations.name
     fresh.dataplane.failed = (ReconcileFailure(kind="network", id=network().id, text="no eth0"),)
     async with fresh.start() as networks:
@@ -71,26 +71,26 @@ async def test_a_network_that_was_not_restored_is_reported_until_it_is(
         if end == "repaired":
             fresh.dataplane.intact_networks.add(network().id)
         else:
-            await networks.detach(attachment.endpoint_id)
+            await networks.detacher.detach(attachment.endpoint_id)
         assert networks.error == ""
 
 
 async def test_a_lost_port_is_reported_while_its_container_runs(world: SampleNode) -> None:
     port = free_port()
     async with world.start() as networks:
-        attachment = await networks.attach(request(publish=(f"{port}:80/tcp",)))
+        attachment = await networks.connector.attach(request(publish=(f"{port}:80/tcp",)))
     with socket.create_server(("", port)):
         async with world.restarted().start() as networks:
             assert networks.error.startswith("published ports: ")
-            await networks.detach(attachment.endpoint_id)
+            await networks.detacher.detach(attachment.endpoint_id)
             assert networks.error == ""
 
 
 async def test_a_lost_port_is_published_once_it_is_free(world: SampleNode, monkeypatch) -> None:
-    monkeypatch.setattr("agent.networks.networks.LOST_PORT_RETRY", 0.001)
+    monkeypatch.setattr("agent.networks.endpoint_ports.LOST_PORT_RETRY", 0.001)
     port = free_port()
     async with world.start() as networks:
-        await networks.attach(request(publish=(f"{port}:80/tcp",)))
+        await networks.connector.attach(request(publish=(f"{port}:80/tcp",)))
     with socket.create_server(("", port)) as other:
         async with world.restarted().start() as networks:
             assert networks.error.startswith("published ports: ")
@@ -102,7 +102,7 @@ async def test_a_lost_port_is_published_once_it_is_free(world: SampleNode, monke
 
 async def test_saved_entries_are_dropped_if_gossip_does_not_repeat_them(world: SampleNode) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.8/24"))
         networks.local.exchange.entry_changed(peer_change("k2", "10.0.1.9/24"))
         await world.dataplane.updated.wait()
@@ -123,7 +123,7 @@ async def test_saved_entries_of_a_stopped_daemon_stay_while_its_host_answers(
 ) -> None:
     monkeypatch.setattr("agent.networks.absent_peers.CUT_OFF_AFTER", 0.01)
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(peer_change("k1", "10.0.1.9/24"))
         networks.local.exchange.entry_changed(name_change("k1", "db", "10.0.1.9"))
         await world.dataplane.updated.wait()
@@ -153,7 +153,7 @@ async def test_a_damaged_file_is_deleted_and_its_attachment_released(
     world: SampleNode, tmp_path: Path
 ) -> None:
     async with world.start() as networks:
-        attachment = await networks.attach(request())
+        attachment = await networks.connector.attach(request())
     path = tmp_path / "attachments" / f"{attachment.endpoint_id}.json"
     path.write_text(path.read_text()[:40])
     fresh = world.restarted()
@@ -172,7 +172,7 @@ async def test_a_damaged_file_is_deleted_and_its_attachment_released(
 )
 async def test_the_owner_is_saved_as_in_earlier_releases(world, owner, foreign, engine):
     async with world.start() as networks:
-        attachment = await networks.attach(request(owner=owner))
+        attachment = await networks.connector.attach(request(owner=owner))
     (path,) = (world.path / "attachments").iterdir()
     record = json.loads(path.read_text())
     assert (record["foreign"], record["engine"], "owner" in record) == (foreign, engine, False)

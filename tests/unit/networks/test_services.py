@@ -56,7 +56,7 @@ async def test_a_service_endpoint_is_announced_when_it_serves_and_when_it_drains
         assert published(world) is None
         assert world.balancer.vips(network(1).id) == ()
         assert world.names.lookup(ids, "web", "A") is None
-        networks.set_stage(CONTAINER, Stage.SERVING)
+        networks.backends.set_stage(CONTAINER, Stage.SERVING)
         record = published(world)
         assert record is not None
         assert (record.service_id, record.virtual_ip, record.aliases) == ("s1", str(VIP), ("www",))
@@ -64,7 +64,7 @@ async def test_a_service_endpoint_is_announced_when_it_serves_and_when_it_drains
         assert world.names.lookup(ids, "web", "A") == (VIP,)
         assert [str(a) for a in world.names.lookup(ids, "tasks.web", "A")] == ["10.0.1.7"]
         assert world.balancer.vips(network(1).id) == (VIP,)
-        networks.set_stage(CONTAINER, Stage.DRAINING)
+        networks.backends.set_stage(CONTAINER, Stage.DRAINING)
         record = published(world)
         assert record is not None
         assert record.service_disabled
@@ -74,22 +74,22 @@ async def test_a_service_endpoint_is_announced_when_it_serves_and_when_it_drains
 
 async def test_a_network_is_ready_before_the_engine_connects_a_task(world: SampleNode) -> None:
     async with world.start() as networks:
-        with networks.preparing([network(1), network(2)]):
+        with networks.connector.preparing([network(1), network(2)]):
             await until(lambda: len(world.dataplane.networks) == 2)
             await service_endpoint(networks)
         await until(lambda: list(world.dataplane.networks) == [network(1).id])
         assert world.log.count(("put_network", network(1).id)) == 1
-        await networks.detach_container(CONTAINER)
+        await networks.detacher.detach_container(CONTAINER)
         assert world.dataplane.networks == {}
 
 
 async def test_a_prepared_network_stays_until_the_last_start_has_ended(world: SampleNode) -> None:
     async with world.start() as networks:
-        with networks.preparing([network(1)]):
-            with networks.preparing([network(1)]):
+        with networks.connector.preparing([network(1)]):
+            with networks.connector.preparing([network(1)]):
                 await until(lambda: world.dataplane.networks)
             await service_endpoint(networks)
-            await networks.detach_container(CONTAINER)
+            await networks.detacher.detach_container(CONTAINER)
             assert ("remove_network", network(1).id) not in world.log
         await until(lambda: not world.dataplane.networks)
         assert world.run.networks() == []
@@ -98,7 +98,7 @@ async def test_a_prepared_network_stays_until_the_last_start_has_ended(world: Sa
 async def test_a_network_that_cannot_be_prepared_fails_its_endpoint(world: SampleNode) -> None:
     world.dataplane.errors["put_network"] = [HostError("no VXLAN"), HostError("no VXLAN")]
     async with world.start() as networks:
-        with networks.preparing([network(1)]), pytest.raises(HostError, match="no VXLAN"):
+        with networks.connector.preparing([network(1)]), pytest.raises(HostError, match="no VXLAN"):
             await service_endpoint(networks)
         await until(
             lambda: not world.dataplane.errors["put_network"] and not networks.local.in_use()
@@ -110,7 +110,7 @@ async def test_managers_get_no_requests_for_service_endpoints(world: SampleNode)
         await service_endpoint(networks)
         world.service.events.task_removed("t1")
         world.service.events.assignments_complete()
-        await networks.detach_container(CONTAINER)
+        await networks.detacher.detach_container(CONTAINER)
         assert not networks.attachments()
         assert not [line for line in world.log if line[0] in {"report", "release", "allocate"}]
 
@@ -118,7 +118,7 @@ async def test_managers_get_no_requests_for_service_endpoints(world: SampleNode)
 async def test_a_service_endpoint_keeps_its_stage_after_a_restart(world: SampleNode) -> None:
     async with world.start() as networks:
         await service_endpoint(networks)
-        networks.set_stage(CONTAINER, Stage.SERVING)
+        networks.backends.set_stage(CONTAINER, Stage.SERVING)
         before = networks.attachments()
     world = world.restarted()
     async with world.start() as networks:
@@ -172,7 +172,7 @@ async def test_a_record_with_an_invalid_virtual_ip_is_no_backend(
     world: SampleNode, vip: str
 ) -> None:
     async with world.start() as networks:
-        await networks.attach(request())
+        await networks.connector.attach(request())
         record = EndpointRecord(
             name="x", service_id="s", service_name="web", virtual_ip=vip, endpoint_ip="10.0.1.5"
         )
@@ -200,9 +200,9 @@ async def test_a_task_has_its_names_before_it_is_a_backend(
     wanted = replace(wanted, service=replace(wanted.service, virtual_ips=vips))
     assigned = NetworkAttachment(network=network(1), addresses=("10.0.1.7/24",))
     async with world.start() as networks:
-        await networks.attach_task(wanted, "t1", assigned)
+        await networks.connector.attach_task(wanted, "t1", assigned)
         assert not resolved("tasks.web")
-        networks.announce_names(wanted.container_id)
+        networks.backends.announce_names(wanted.container_id)
         assert resolved("tasks.web") == resolved("web.1.t1") == ["10.0.1.7"]
         assert resolved("web") == list(vips or ["10.0.1.7"])
         assert published(world).endpoint_ip == "10.0.1.7"
@@ -231,22 +231,22 @@ STARTING = {"starting": True, "service_disabled": True}
 async def test_portless_peers_on_other_nodes(world: SampleNode, peers, expected) -> None:
     async with world.start() as networks:
         await service_endpoint(networks)
-        networks.set_stage(CONTAINER, Stage.SERVING)  # its own record does not count
+        networks.backends.set_stage(CONTAINER, Stage.SERVING)  # its own record does not count
         for number, fields in enumerate(peers):
             record = EndpointRecord(name="web.2", service_id="s1", endpoint_ip=f"10.0.1.2{number}")
             table = networks.local.by_id[network(1).id].endpoints
             table.put(f"peer{number}", replace(record, **fields))
-        assert networks.has_only_portless_peers(CONTAINER, "aaaa") is expected
+        assert networks.backends.has_only_portless_peers(CONTAINER, "aaaa") is expected
 
 
 async def test_a_task_stays_portless_after_a_restart(world: SampleNode) -> None:
     async with world.start() as networks:
         await service_endpoint(networks)
-        networks.set_portless(CONTAINER, "aaaa")
-        networks.set_stage(CONTAINER, Stage.SERVING)
+        networks.backends.set_portless(CONTAINER, "aaaa")
+        networks.backends.set_stage(CONTAINER, Stage.SERVING)
     world = world.restarted()
     async with world.start() as networks:
         await until(lambda: published(world))
         assert published(world).portless == "aaaa"
-        networks.set_portless(CONTAINER, "")
+        networks.backends.set_portless(CONTAINER, "")
         assert not published(world).portless

@@ -46,7 +46,7 @@ def steps(world):
 
 async def test_a_container_waits_for_the_rules_and_gets_them_first(world):
     async with world.start() as networks:
-        attaching = asyncio.create_task(networks.attach(request()))
+        attaching = asyncio.create_task(networks.connector.attach(request()))
         await until(lambda: world.dataplane.networks)
         for _ in range(50):
             await asyncio.sleep(0)
@@ -61,11 +61,11 @@ async def test_no_container_is_connected_without_its_rules(world, monkeypatch):
     monkeypatch.setattr(policies, "DESCRIPTION_TIMEOUT", 0)
     async with world.start() as networks:
         with pytest.raises(UnavailableError, match="no manager has sent the policy of network"):
-            await networks.attach(request())
+            await networks.connector.attach(request())
         await networks.local.policy.received(ENFORCE)
         world.dataplane.errors["policy"] = [HostError("the kernel refused")] * 9
         with pytest.raises(HostError):
-            await networks.attach(request())
+            await networks.connector.attach(request())
     assert "attach" not in steps(world)
 
 
@@ -82,7 +82,7 @@ async def test_an_address_changes_its_identity_even_if_its_route_stays(world):
 
     async with world.start() as networks:
         await networks.local.policy.received(ENFORCE)
-        await networks.attach(request())
+        await networks.connector.attach(request())
         networks.local.exchange.entry_changed(announced("a", "old"))
         await until(lambda: is_("old"))
         networks.local.exchange.entry_changed(announced("b", "new"))
@@ -93,7 +93,9 @@ async def test_an_address_changes_its_identity_even_if_its_route_stays(world):
 async def test_a_record_has_the_containers_rules_and_its_shortest_labels(world):
     labels = {f"about.{n}": "x" * 99 for n in range(MAX_LABELS)}
     async with world.start() as networks:
-        await networks.attach(request("backend2", labels={**labels, "a": "b", ALLOW: "1 from a,b"}))
+        await networks.connector.attach(
+            request("backend2", labels={**labels, "a": "b", ALLOW: "1 from a,b"})
+        )
     (record,) = identities(world)
     assert (record.owner.container, record.owner.allow) == ("web", "1 from a, b")
     assert len(record.owner.labels) == MAX_LABELS

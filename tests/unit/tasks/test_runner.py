@@ -131,6 +131,8 @@ class FakeNetworks:
     confirmed: list[str] = field(default_factory=list)
     clients: Any = field(default_factory=lambda: create_autospec(ClientFilter, instance=True))
 
+    connector = detacher = backends = ports = store = property(lambda self: self)
+
     async def attach_task(
         self, request: AttachRequest, task_id: str, assigned: NetworkAttachment
     ) -> Attachment:
@@ -531,7 +533,7 @@ async def test_a_restarted_agent_checks_whether_a_task_is_portless(world, monkey
     if listens:
         polls.versions = {4}
     else:
-        world.networks.set_portless(ID, "")  # as release 0.6 leaves it
+        world.networks.backends.set_portless(ID, "")  # as release 0.6 leaves it
     async with world.start():
         await until(lambda: bool(portless(world)) is not listens)
 
