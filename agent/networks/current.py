@@ -30,8 +30,9 @@ class CurrentNetworks:
     def __init__(
         self,
         running: Networks | None = None,
-        changed: Callable[[], None] = lambda: None,
-        adopted: Callable[[], int] = int,
+        *,
+        changed: Callable[[], None],
+        adopted: Callable[[], int],
     ) -> None:
         self.running = running
         self.failure = ""

@@ -56,11 +56,11 @@ class EndpointExchange:
         self,
         networks: Mapping[str, LocalNetwork],
         dataplane: Dataplane,
-        lans: Mapping[str, Lan] | None = None,
+        lans: Mapping[str, Lan],
     ) -> None:
         self.gossip: Gossip | None = None
         self._networks = networks
-        self._lans = {} if lans is None else lans
+        self._lans = lans
         self._dataplane = dataplane
         self._removed: frozenset[str] = frozenset()
         """Addresses of nodes that are no longer in the cluster."""

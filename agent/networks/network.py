@@ -67,9 +67,9 @@ class LocalNetwork:
         *,
         vtep: IPAddress,
         cache: GossipCache,
-        routes_changed: Callable[[], None] = lambda: None,
-        own_changed: Callable[[str | None], None] = lambda _: None,
-        index: AttachmentIndex | None = None,
+        routes_changed: Callable[[], None],
+        own_changed: Callable[[str | None], None],
+        index: AttachmentIndex,
     ) -> None:
         self.network = network
         self.overlay = overlay_network(network, vtep.version)
@@ -82,7 +82,7 @@ class LocalNetwork:
         self.awaited = 0
         self._vtep = vtep
         self._own_changed = own_changed
-        self._index = index or AttachmentIndex()
+        self._index = index
         self._exposures: dict[str, Exposure] = {}
         self._withdrawn: set[str] = set()
 

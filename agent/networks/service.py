@@ -67,9 +67,9 @@ class NetworkService:
         dataplane: Dataplane,
         dns: DnsService,
         run_dir: Path,
-        node: Node | None = None,
-        keeper: SocketKeeper | None = None,
-        watcher: ContainerWatcher | None = None,
+        node: Node | None,
+        keeper: SocketKeeper | None,
+        watcher: ContainerWatcher,
     ) -> None:
         self._session = session
         self._dns = dns
@@ -98,12 +98,10 @@ class NetworkService:
         self._host_servers = servers.host_servers
         self.networks = Networks(local, dataplane, allocations, ports, clients, servers, operations)
         self.events = ManagerEvents(self.networks, session, allocations, operations)
-        self._unconfirmed = UnconfirmedEndpoints(
-            self.networks, session, watcher or ContainerWatcher()
-        )
+        self._unconfirmed = UnconfirmedEndpoints(self.networks, session, watcher)
         self._parts = (balancer, local.policy, ports, mesh, allocations, local.service_names)
 
-    async def run(self, waiting_for: Callable[[str], None] = lambda _: None) -> None:
+    async def run(self, waiting_for: Callable[[str], None]) -> None:
         """Run the networks until cancelled. Endpoints stay connected on exit.
 
         ``waiting_for`` is called with the name of each step of the start.

@@ -20,6 +20,7 @@ from agent.networks.current import CurrentNetworks
 from agent.networks.network import is_overlay
 from agent.rehearsal.dry_run import DryContainer, DryDocker, DryImages, DryPlugins
 from agent.rehearsal.findings import Findings, Subject
+from agent.runtime.watcher import ContainerWatcher
 from agent.session.core import SessionCore
 from agent.session.service import Session
 from agent.session.wire import assignments_untrusted, networks_untrusted, session_untrusted
@@ -121,8 +122,12 @@ async def _agent(
             dns=dns,
             run_dir=directory,
             node=workload.node,
+            keeper=None,
+            watcher=ContainerWatcher(),
         )
-        stack.push_async_callback(cancel, group.create_task(service.run()))
+        stack.push_async_callback(
+            cancel, group.create_task(service.run(waiting_for=lambda _: None))
+        )
         networks = service.networks
         await networks.local.restored.wait()
         service.events.node_changed(workload.node)
@@ -133,7 +138,7 @@ async def _agent(
             settings=options,
             node_id=workload.node.id,
             session=session,
-            networks=CurrentNetworks(networks),
+            networks=CurrentNetworks(networks, changed=lambda: None, adopted=lambda: 0),
             plugins=plugins,
             engine=plugins.engine,
             images=DryImages(directory, workload.node.id, plugins.engine, session, dialer),

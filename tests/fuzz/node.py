@@ -12,7 +12,7 @@ from unittest import mock
 
 from support.gossip.peer import NET, Peer, start_peer
 from support.gossip.simulation import decode_frame
-from support.samples.networks import network
+from support.samples.networks import local_network, network
 from unit.gossip.test_hostile_input import PACKETS, STREAMS
 
 from agent.balancer import Balancer
@@ -117,7 +117,7 @@ def _node() -> tuple[LocalNetwork, Balancer, RoutingMesh]:
     vtep = ip_address("192.0.2.1")
     mesh = RoutingMesh(nothing, balancer, routers=Path("/nowhere"), vtep=vtep)
     cache = GossipCache(Path("/dev/null"))
-    local = LocalNetwork(network(1), vtep=vtep, cache=cache)
+    local = local_network(network(1), vtep=vtep, cache=cache)
     records.follow(NameTable(), local.endpoints)
     balancer.follow(local.endpoints)
     mesh.join(local.endpoints, ())

@@ -35,6 +35,7 @@ from agent.gossip import ChangeKind, TableChange
 from agent.networks import AttachRequest, NetworkService, ServiceConfig
 from agent.networks.attachment import Stage
 from agent.places import HOST
+from agent.runtime.watcher import ContainerWatcher
 from manager.rpc.policies import describe
 from swarm import model
 from swarm.api import codec
@@ -145,11 +146,13 @@ class Host:
                     dns=dns,
                     run_dir=run_dir,
                     node=model.Node(id=self.node_name, attachments=(ingress,)),
+                    keeper=None,
+                    watcher=ContainerWatcher(),
                 )
                 self.networks = service.networks
                 file = FlowsFile(run_dir, DiskQueue())
                 flows = FlowRecorder(self.networks.local, self.plane, await file.load(), file)
-                group.create_task(service.run())
+                group.create_task(service.run(lambda _: None))
                 await self.networks.local.restored.wait()
                 self.networks.local.set_gossip(self)
                 member = SimpleNamespace(

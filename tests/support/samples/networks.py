@@ -30,8 +30,10 @@ from agent.gossip.records import (
     decode_endpoint_untrusted,
     decode_peer_untrusted,
 )
-from agent.networks import AttachRequest, Networks, NetworkService, ServiceConfig
+from agent.networks import AttachRequest, LocalNetwork, Networks, NetworkService, ServiceConfig
+from agent.networks.current import CurrentNetworks
 from agent.networks.files import NetworkFiles
+from agent.networks.index import AttachmentIndex
 from agent.places import HOST
 from agent.runtime.watcher import ContainerWatcher
 from agent.watched import ChangedKeys, Changes
@@ -407,13 +409,14 @@ class SampleNode:
             dns=self.dns,
             run_dir=self.path,
             node=self.node,
+            keeper=None,
             watcher=ContainerWatcher(self.engine, find_empty=lambda _: self.empty_namespaces),
         )
         networks = self.service.networks
         self.balancer = networks.local.balancer
         self.session.assigned = self.service.events.task_assigned
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
-            running = group.create_task(self.service.run())
+            running = group.create_task(self.service.run(lambda _: None))
             await networks.local.restored.wait()
             if gossip:
                 networks.local.set_gossip(self.gossip)
@@ -427,6 +430,16 @@ class SampleNode:
         fresh.session.next_host = self.session.next_host
         fresh.dataplane.kernel = set(self.dataplane.endpoints)
         return fresh
+
+
+def local_network(of: model.Network, **arguments: Any) -> LocalNetwork:
+    """Return a network whose changes nothing follows."""
+    unwired = {"routes_changed": lambda: None, "own_changed": lambda _: None}
+    return LocalNetwork(of, index=AttachmentIndex(), **unwired | arguments)
+
+
+def current_networks(running: Any = None, adopted: Callable[[], int] = int) -> CurrentNetworks:
+    return CurrentNetworks(running, changed=lambda: None, adopted=adopted)
 
 
 def request(target: str = "backend1", **changes: Any) -> AttachRequest:

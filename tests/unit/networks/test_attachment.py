@@ -3,16 +3,15 @@
 from dataclasses import replace
 
 import pytest
-from support.samples.networks import VTEP, network, request
+from support.samples.networks import VTEP, local_network, network, request
 
 from agent.networks.attachment import MAX_INTERFACES, new_attachment
 from agent.networks.files import GossipCache
-from agent.networks.network import LocalNetwork
 from swarm.errors import ConflictError
 
 
 def test_a_container_without_a_free_interface_name_is_refused(tmp_path):
-    overlay = LocalNetwork(network(), vtep=VTEP, cache=GossipCache(tmp_path / "cache")).overlay
+    overlay = local_network(network(), vtep=VTEP, cache=GossipCache(tmp_path / "cache")).overlay
 
     def attach_beside(others):
         return new_attachment(request(), "task", ("10.0.1.2/24",), overlay, others)

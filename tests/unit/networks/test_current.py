@@ -4,8 +4,8 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from support.samples.networks import current_networks
 
-from agent.networks.current import CurrentNetworks
 from swarm.timing import DATAPLANE_TIMEOUT
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 @pytest.mark.parametrize("has_failed", [False, True])
 async def test_slow_steps_are_progress_unless_they_are_retries(has_failed):
-    networks = CurrentNetworks()
+    networks = current_networks()
     networks.set_failure("refused" if has_failed else "")
     for step in "abc":
         networks.waiting_for(step)
@@ -22,7 +22,7 @@ async def test_slow_steps_are_progress_unless_they_are_retries(has_failed):
 
 
 async def test_a_stall_names_its_step_and_lasts_until_the_networks_run():
-    networks = CurrentNetworks()
+    networks = current_networks()
     networks.waiting_for("the firewall")
     await asyncio.wait_for(networks.settled(), DATAPLANE_TIMEOUT + 2)
     assert "wait for the firewall" in networks.stalled_start
@@ -35,7 +35,7 @@ async def test_a_stall_names_its_step_and_lasts_until_the_networks_run():
 
 
 async def test_a_last_step_can_stall_although_the_networks_run():
-    networks, loaded = CurrentNetworks(SimpleNamespace(is_stalled=False)), asyncio.Event()
+    networks, loaded = current_networks(SimpleNamespace(is_stalled=False)), asyncio.Event()
     step = asyncio.create_task(networks.finish_start("the driver", loaded.wait))
     await asyncio.sleep(DATAPLANE_TIMEOUT + 2)
     assert networks.is_stalled
@@ -47,7 +47,7 @@ async def test_a_last_step_can_stall_although_the_networks_run():
 
 async def test_a_long_takeover_is_no_stall_while_it_advances():
     routers = []
-    networks = CurrentNetworks(adopted=lambda: len(routers))
+    networks = current_networks(adopted=lambda: len(routers))
     networks.waiting_for("the containers' interfaces")
     for router in "abc":
         routers.append(router)

@@ -5,13 +5,12 @@ from __future__ import annotations
 from ipaddress import ip_address, ip_network
 
 import pytest
-from support.samples.networks import VTEP, network, request
+from support.samples.networks import VTEP, local_network, network, request
 
 from agent.gossip.networkdb.wire import valid_name
 from agent.gossip.records import ENDPOINT_TABLE, PEER_TABLE, EndpointRecord, PeerRecord
 from agent.networks.attachment import new_attachment
 from agent.networks.files import GossipCache
-from agent.networks.network import LocalNetwork
 from agent.networks.routes import CLAIM_TABLE
 
 FLOATING, PREFIX = ip_address("10.0.1.100"), ip_network("192.168.0.0/24")
@@ -22,7 +21,7 @@ OPTIONS = {
 
 
 def start(path):
-    return LocalNetwork(
+    return local_network(
         network(**OPTIONS),
         vtep=VTEP,
         cache=GossipCache(path / "cache"),

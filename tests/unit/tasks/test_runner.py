@@ -13,13 +13,13 @@ from unittest.mock import AsyncMock, create_autospec, patch
 
 import pytest
 from google.protobuf.any_pb2 import Any as Packed
+from support.samples.networks import current_networks
 from support.waiting import until
 
 from agent.config import Options
 from agent.engines.host import EngineState, HostEngine, Phase
 from agent.engines.plugins import Plugins
 from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
-from agent.networks.current import CurrentNetworks
 from agent.ports.allowlist_filter import ClientFilter
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
 from agent.session.events import SessionPhase
@@ -285,7 +285,7 @@ class RunnerRig:
             settings=Options(run_dir=nowhere, state_dir=nowhere, hostname="w1"),
             node_id="n1",
             session=self.session,
-            networks=CurrentNetworks(self.networks),
+            networks=current_networks(self.networks),
             plugins=Plugins(nowhere, nowhere, engine, str),
             engine=engine,
             images=None,
@@ -643,7 +643,7 @@ def without_networks(world, virtual_clock):
                 await world.reached("RUNNING")
             world.assign(task(status=world.session.log[-1]))
             world.events.clear()
-        world.host.networks = CurrentNetworks()
+        world.host.networks = current_networks()
         world.host.networks.waiting_for("the data plane")
         world.host.networks.set_failure(failure)
         async with world.start() as runner:
@@ -796,7 +796,7 @@ def break_networks(request, world, virtual_clock, monkeypatch):
             world.networks.attach_task = attach_later
             monkeypatch.setattr(ProcessContainer, "resume", until_repaired)
         else:
-            world.host.networks = CurrentNetworks()
+            world.host.networks = current_networks()
             world.host.networks.waiting_for("the data plane")
             world.host.networks.set_failure("refused" if request.param == "failing" else "")
         return repair
