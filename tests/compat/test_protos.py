@@ -34,7 +34,7 @@ def test_protoc_loads_all_files(protos):
     run(sys.executable, "-m", "grpc_tools.protoc", "-I.", "-oall", *definitions(protos), cwd=protos)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_proto_loader_loads_all_files(tmp_path):
     example = tmp_path / "example"
     node_scheduler.install(example)

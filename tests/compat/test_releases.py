@@ -50,6 +50,8 @@ LOG_FORMATS = {
 """The highest log format that the tests make each release write."""
 EARLIER = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9)
 """The releases before the last one that have backups."""
+NO_NEW_FORMAT = (V0_6, V0_9)
+"""These store the same formats as the releases before them."""
 
 SERVER = (
     "--",
@@ -255,7 +257,10 @@ def backup(tmp_path):
     return str(tmp_path / "backup"), "--passphrase-file", str(tmp_path / "passphrase")
 
 
-@pytest.mark.parametrize("commit", EARLIER)
+@pytest.mark.parametrize(
+    "commit",
+    [pytest.param(each, marks=[pytest.mark.release] * (each in NO_NEW_FORMAT)) for each in EARLIER],
+)
 def test_the_state_and_the_backup_of_a_single_manager_open(commit, backup, tmp_path):
     release = Release.extract(commit, tmp_path / commit)
     with clean_lab("rel3") as lab:

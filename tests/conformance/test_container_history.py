@@ -17,6 +17,7 @@ SEED = 345
 EVENTS = (Step(Action.NETWORK_PRUNE, WORKER, ENGINE), Step(Action.RESTART_ENGINE, WORKER))
 
 
+@pytest.mark.release
 def test_a_short_history_has_the_same_results_as_on_docker():
     if not swarms.can_record():
         pytest.skip(swarms.NEEDS_ENGINES)

@@ -44,6 +44,7 @@ def start_web(hosts, docker="docker"):
     return [host.run(WEB) for host in hosts]
 
 
+@pytest.mark.release
 def test_ansible_lint_passes(tmp_path):
     result = subprocess.run(
         [

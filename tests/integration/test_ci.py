@@ -256,6 +256,7 @@ def test_a_failure_in_any_job_fails_the_run(tmp_path, broken, job, other):
     assert not output.endswith(": passed\n")
 
 
+@pytest.mark.release
 def test_jobs_that_run_side_by_side_share_the_two_reruns(tmp_path):
     marked = "\npytestmark = [pytest.mark.long, pytest.mark.distribution]"
     flaky = {

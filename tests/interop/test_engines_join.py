@@ -240,6 +240,7 @@ def test_a_network_in_use_on_an_engine_stays(mixed: Mixed, network: str) -> None
     assert mixed.execute("d1", "user", "ping", "-c1", "-W1", "user").returncode == 0
 
 
+@pytest.mark.release
 def test_many_at_once(mixed: Mixed, network: str) -> None:
     """Twelve concurrent attachments on three hosts get distinct addresses, in stable sessions."""
 

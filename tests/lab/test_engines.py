@@ -108,7 +108,7 @@ def bridge_filled(hosts: Engines, host: str, ports: int) -> Iterator[None]:
         shell(f"ip link delete group {ports}")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_containers_go_past_a_full_gateway_bridge(hosts: Engines, blue: str) -> None:
     lab, ping = hosts.cluster.lab, f"ping -c1 -W30 {hosts.address('m1')}"
 

@@ -63,6 +63,7 @@ def key_pair():
     ).strip()
 
 
+@pytest.mark.release
 def test_the_page_about_wireguard(tmp_path):
     """Two workers behind different routers reach each other through the hub."""
     hub, node = example("wireguard-hub"), example("wireguard-node")

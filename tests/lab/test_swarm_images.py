@@ -255,6 +255,7 @@ def test_no_store_accepts_a_layer_that_the_config_does_not_name(cluster):
     cluster.swarm("m1", "image", "rm", "mixed")
 
 
+@pytest.mark.release
 def test_the_doctor_and_a_demotion_notice_a_lost_image(cluster):
     def findings():
         return cluster.attempt("m1", "doctor").stdout

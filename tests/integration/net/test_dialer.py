@@ -466,7 +466,7 @@ async def test_invalid_targets_and_credentials(
 # Large transfers
 
 
-@pytest.mark.long
+@pytest.mark.release
 async def test_50_parallel_streams_of_8_mib(
     serve: Serve, dial: Dial, manager: Credentials, worker: Credentials
 ) -> None:

@@ -154,6 +154,7 @@ def restores(read: Any, run: Any, damage: str, listings: str | None = None) -> N
     wait_until(lambda: not difference(), seconds=20, what=lambda: f"{damage}:\n{difference()}")
 
 
+@pytest.mark.release
 def test_each_kind_of_object_returns(nodes: Nodes) -> None:
     ingress, one = Ingress(nodes), nodes.one
     tasks = []

@@ -59,7 +59,7 @@ def site(world: Overlay, network: Any) -> CrashingNode:
     return CrashingNode(world, network)
 
 
-@pytest.mark.parametrize("wanted", [True, False])
+@pytest.mark.parametrize("wanted", [True, pytest.param(False, marks=pytest.mark.release)])
 def test_a_crash_while_attaching(site: CrashingNode, wanted: bool) -> None:
     """The next agent completes the attach if it is wanted, and removes every trace if not."""
     for step in range(MAX_STEPS):

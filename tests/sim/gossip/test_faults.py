@@ -107,7 +107,7 @@ def test_one_minute_partition_heals_within_10_seconds(seed: int, size: int) -> N
     sim.converge(10.0)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_five_minute_partition_heals_within_10_seconds(seed: int) -> None:
     sim = Simulation(seed, timing=LAN)
     hosts = sim.start_hosts(5, "net")

@@ -49,7 +49,7 @@ class Deployment:
         return clients.poll(self.world, self.step, seconds)
 
 
-@pytest.fixture(params=[clients.reported, clients.guessed])
+@pytest.fixture(params=[clients.reported, pytest.param(clients.guessed, marks=pytest.mark.long)])
 def deployment(request):
     with running_world() as world:
         yield Deployment(world, request.param)
