@@ -48,7 +48,7 @@ def _ours(swarm: Swarm) -> Iterator[Row]:
     (dockerd,) = (pid for pid, name in swarm.processes().items() if name == "dockerd")
     for count in range(STEP, TASKS + 1, STEP):
         agent_before, engine_before = own_cpu_seconds(agent), own_cpu_seconds(dockerd)
-        if (running := _scale(swarm, count)) < count:
+        if (running := scale(swarm, count)) < count:
             raise RuntimeError(f"only {running} of {count} tasks run")
         seconds = own_cpu_seconds(agent) - agent_before
         share = seconds / (own_cpu_seconds(dockerd) - engine_before)
@@ -59,7 +59,7 @@ def _ours(swarm: Swarm) -> Iterator[Row]:
             files = len(list(Path(f"/proc/{agent}/fd").iterdir()))
             yield Row(what=f"{size}: agent's memory", value=pss_of(agent) / 2**20, unit="MiB")
             yield Row(what=f"{size}: agent's open files", value=files, unit="files")
-    yield from _restart(swarm)
+    _check_restart(swarm)
     began = time.monotonic()
     doctor = swarm.lab.run("m1", "swarm", "doctor", timeout=600)
     progress(doctor.stdout + doctor.stderr)
@@ -67,7 +67,7 @@ def _ours(swarm: Swarm) -> Iterator[Row]:
     yield Row(what=what, value=time.monotonic() - began, unit="s")
 
 
-def _restart(swarm: Swarm) -> Iterator[Row]:
+def _check_restart(swarm: Swarm) -> None:
     def check(when: str) -> None:
         if failures := _failures(swarm):
             raise RuntimeError(f"{when} the restart: {failures}")
@@ -77,11 +77,8 @@ def _restart(swarm: Swarm) -> Iterator[Row]:
     stopped = swarm.lab.kill("m1", number=signal.SIGTERM)
     wait_until(lambda: not any(map(start_time, stopped)), seconds=120, what="the daemon runs")
     check("during")
-    began = time.monotonic()
     swarm.lab.start("m1")
     swarm.manager.docker("run", "--rm", "--network=dense", IMAGE, "wget", "-qO-", "http://web/")
-    seconds = time.monotonic() - began
-    yield Row(what="restart, until 'docker run' has ended", value=seconds, unit="s")
     time.sleep(TASKS / 20)  # A task that the daemon fails to adopt is replaced meanwhile.
     check("after")
     if replaced := containers - swarm.containers("web"):
@@ -92,7 +89,7 @@ def _theirs(swarm: Swarm) -> Iterator[Row]:
     _create_services(swarm, "dnsrr")  # Docker's virtual addresses need IPVS.
     running = 0
     for count in range(STEP, TASKS + 1, STEP):
-        running = _scale(swarm, count)
+        running = scale(swarm, count)
         progress(f"{PEER} runs {running} of {count} tasks")
         if running < count:
             break
@@ -114,7 +111,7 @@ def _create_services(swarm: Swarm, mode: str) -> None:
     swarm.await_tasks("far", 1)
 
 
-def _scale(swarm: Swarm, count: int) -> int:
+def scale(swarm: Swarm, count: int) -> int:
     """Scale the service, and return how many tasks run once that number has stopped growing."""
     swarm.manager.docker("service", "scale", "--detach", f"web={count}")
     most, grown_at = 0, time.monotonic()

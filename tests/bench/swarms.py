@@ -104,11 +104,30 @@ class Swarm:
         )
 
 
+def _require_docker() -> None:
+    if lacking := missing_programs():
+        raise SkippedError(f"no Docker engine: {', '.join(lacking)} missing")
+
+
+@contextmanager
+def our_swarm(purpose: str, *, workers: int, subnet: str) -> Iterator[Swarm]:
+    """Provide only our swarm, with one manager. ``subnet`` is that of its network."""
+    _require_docker()
+    progress("setting up the swarm")
+    names = ["m1", *(f"w{number + 1}" for number in range(workers))]
+    with docker_lab(purpose, *names) as hosts:
+        hosts.lab.form(names)
+        manager = Client(hosts.lab.state.run_dir("m1") / DOCKER_SOCKET)
+        manager.docker(
+            "network", "create", "-d", "overlay", "--attachable", f"--subnet={subnet}", NETWORK
+        )
+        yield Swarm(hosts.lab, manager, [*hosts.engines.values()])
+
+
 @contextmanager
 def two_swarms(purpose: str, *, workers: int, managers: int = 1) -> Iterator[tuple[Swarm, Swarm]]:
     """Provide our swarm and Docker's. The managers are the first hosts of each."""
-    if lacking := missing_programs():
-        raise SkippedError(f"no Docker engine: {', '.join(lacking)} missing")
+    _require_docker()
     progress("setting up both swarms")
     our_hosts = [f"m{number + 1}" for number in range(managers)]
     our_hosts += [f"w{number + 1}" for number in range(workers)]
