@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Final
 
-from agent.engines.host import HostEngine, Phase
+from agent.engines.host import EnginePhase, HostEngine
 from agent.linux import sockets
 from agent.networks import Attachment
 from agent.ports.hostports import HostPort
@@ -21,7 +21,7 @@ MAX_WRITERS: Final = 10
 
 async def find_volumes(engine: HostEngine, names: Collection[str]) -> tuple[VolumeFacts, ...]:
     """Return those of the named volumes that exist. Raise UnavailableError in an engine outage."""
-    if not names or engine.state.value.phase is Phase.ABSENT:
+    if not names or engine.state.value.phase is EnginePhase.ABSENT:
         return ()
     volumes = (await engine.call("GET", "/volumes")).get("Volumes") or ()
     writers: dict[str, list[str]] = {volume["Name"]: [] for volume in volumes}

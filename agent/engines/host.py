@@ -63,7 +63,7 @@ CONNECTED: Final = Event(kind="engine", action="connect", id="")
 log = structlog.get_logger(component="engines")
 
 
-class Phase(StrEnum):
+class EnginePhase(StrEnum):
     """The state of the connection to the container engine."""
 
     ABSENT = "absent"
@@ -84,7 +84,7 @@ class EngineState:
         is_slow: whether the outage began with a timeout, so that the engine may just be busy.
     """
 
-    phase: Phase
+    phase: EnginePhase
     since: float = 0.0
     problem: str = ""
     is_slow: bool = False
@@ -106,7 +106,7 @@ class HostEngine:
         self.parts = parts
         self.watcher = ContainerWatcher(self, parts.processes, parts.find_empty)
         self.busy = BusyContainers(self.call)
-        self.state = Watched(EngineState(phase=Phase.CONNECTING))
+        self.state = Watched(EngineState(phase=EnginePhase.CONNECTING))
         self.last: Adapter | None = None
         self._dockers: dict[Path, Docker] = {}
         # By container ID. Those under "" receive all events.
@@ -117,7 +117,7 @@ class HostEngine:
 
     @property
     def is_up(self) -> bool:
-        return self.state.value.phase is Phase.UP
+        return self.state.value.phase is EnginePhase.UP
 
     @property
     def can_run(self) -> bool:
@@ -125,18 +125,18 @@ class HostEngine:
 
         This stays true during a reconnect, unless the reconnect fails.
         """
-        return self.state.value.phase in {Phase.UP, Phase.CONNECTING}
+        return self.state.value.phase in {EnginePhase.UP, EnginePhase.CONNECTING}
 
     @property
     def is_starting(self) -> bool:
         """Whether the engine is installed, and the daemon still awaits its first answer."""
-        if self.last is not None or self.state.value.phase is Phase.ABSENT:
+        if self.last is not None or self.state.value.phase is EnginePhase.ABSENT:
             return False
         return asyncio.get_running_loop().time() - self._alive_at < START_SECONDS
 
     async def started(self) -> None:
         """Wait for as long as the engine :attr:`is_starting`."""
-        await self.state.until(lambda: self.state.value.phase is not Phase.CONNECTING)
+        await self.state.until(lambda: self.state.value.phase is not EnginePhase.CONNECTING)
         while self.is_starting:
             await self.state.changed(RETRY)
 
@@ -165,7 +165,7 @@ class HostEngine:
 
     async def require(self) -> Adapter:
         """Return the engine's adapter. Raise UnavailableError if the engine is missing or down."""
-        await self.state.until(lambda: self.state.value.phase is not Phase.CONNECTING)
+        await self.state.until(lambda: self.state.value.phase is not EnginePhase.CONNECTING)
         if self.last is None or not self.is_up:
             raise UnavailableError(self.state.value.problem or NO_ENGINE)
         return self.last
@@ -218,7 +218,7 @@ class HostEngine:
             while True:
                 path = self._path = self._find() or self._path
                 if path is None:
-                    self.state.set(EngineState(phase=Phase.ABSENT, since=self._alive_at))
+                    self.state.set(EngineState(phase=EnginePhase.ABSENT, since=self._alive_at))
                     await next_poll(RETRY)
                     continue
                 try:
@@ -252,12 +252,12 @@ class HostEngine:
         self._came_up(adapter)
         await first_of(self._receive(events), self._check(adapter))
         if self.is_up:
-            self.state.set(EngineState(phase=Phase.CONNECTING, since=self._alive_at))
+            self.state.set(EngineState(phase=EnginePhase.CONNECTING, since=self._alive_at))
 
     def _came_up(self, adapter: Adapter) -> None:
         self.last = adapter
         self._alive_at = asyncio.get_running_loop().time()
-        self.state.set(EngineState(phase=Phase.UP, since=self._alive_at))
+        self.state.set(EngineState(phase=EnginePhase.UP, since=self._alive_at))
         log.info("engine.up", socket=str(adapter.path))
         self._deliver(CONNECTED)
 
@@ -308,7 +308,7 @@ class HostEngine:
                 queue.put_nowait(event)
 
     def _went_down(self, path: Path, error: Exception) -> None:
-        if self.state.value.phase is Phase.DOWN:
+        if self.state.value.phase is EnginePhase.DOWN:
             return
         now = asyncio.get_running_loop().time()
         # Do not count time during which this process was stalled as part of the outage.
@@ -321,5 +321,7 @@ class HostEngine:
             separator=". ",
         )
         is_slow = isinstance(error, TimeoutError)
-        self.state.set(EngineState(phase=Phase.DOWN, since=since, problem=problem, is_slow=is_slow))
+        self.state.set(
+            EngineState(phase=EnginePhase.DOWN, since=since, problem=problem, is_slow=is_slow)
+        )
         log.warning("engine.down", socket=str(path), reason=str(error) or "timed out")

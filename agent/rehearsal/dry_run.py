@@ -13,7 +13,7 @@ from typing import Any
 
 from agent.engines.adapter import Adapter
 from agent.engines.docker import Docker
-from agent.engines.host import EngineState, HostEngine, Phase
+from agent.engines.host import EnginePhase, EngineState, HostEngine
 from agent.engines.networks import EngineNetworks
 from agent.engines.plugins import Plugins
 from agent.images.fetcher import ImageFetcher
@@ -62,7 +62,7 @@ class DryEngine(HostEngine):
     def __init__(self, docker: DryDocker) -> None:
         super().__init__(docker.path)
         self.last: Adapter | None = docker
-        self.state.set(EngineState(phase=Phase.UP))
+        self.state.set(EngineState(phase=EnginePhase.UP))
 
 
 class DryPlugins(Plugins):

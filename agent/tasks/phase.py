@@ -18,7 +18,7 @@ from typing import Final
 from swarm.errors import InvariantError
 
 
-class Phase(enum.Enum):
+class TaskPhase(enum.Enum):
     """What a node is doing about one of its tasks."""
 
     FINDING = enum.auto()
@@ -46,45 +46,46 @@ class Phase(enum.Enum):
     ENDED = enum.auto()
     """Has no command to follow, and waits for the managers to remove the task."""
 
-    def to(self, successor: Phase) -> Phase:
+    def to(self, successor: TaskPhase) -> TaskPhase:
         """Return ``successor``, or raise InvariantError if it cannot follow this phase."""
         if successor is not self and successor not in _SUCCESSORS[self]:
             raise InvariantError(f"a task cannot go from {self.name} to {successor.name}")
         return successor
 
 
-OFFLINE: Final = frozenset({Phase.STARTING_OFFLINE, Phase.RUNNING_OFFLINE})
+OFFLINE: Final = frozenset({TaskPhase.STARTING_OFFLINE, TaskPhase.RUNNING_OFFLINE})
 """The phases that only report exits and obey orders. Working networks start a new adoption."""
 
-BLOCKED_BY_STALL: Final = frozenset({Phase.PREPARING, Phase.STARTING_OFFLINE})
+BLOCKED_BY_STALL: Final = frozenset({TaskPhase.PREPARING, TaskPhase.STARTING_OFFLINE})
 """The phases in which a task neither serves nor gets further while the networks are stalled."""
 
-BEFORE_CONNECTION: Final = BLOCKED_BY_STALL | {Phase.FINDING, Phase.RESUMING}
+BEFORE_CONNECTION: Final = BLOCKED_BY_STALL | {TaskPhase.FINDING, TaskPhase.RESUMING}
 """The phases in which a stall blocks a task, and those that lead to them."""
 
-HOLDS_NOTHING: Final = frozenset({Phase.PREPARING, Phase.AWAITING_ENGINE, Phase.ENDED})
+HOLDS_NOTHING: Final = frozenset({TaskPhase.PREPARING, TaskPhase.AWAITING_ENGINE, TaskPhase.ENDED})
 """The phases in which no command has volumes or host ports that another task has to wait for."""
 
-STOPPED: Final = frozenset({Phase.CLEANING_UP, Phase.AWAITING_ENGINE, Phase.ENDED})
+STOPPED: Final = frozenset({TaskPhase.CLEANING_UP, TaskPhase.AWAITING_ENGINE, TaskPhase.ENDED})
 """The phases in which a task's command neither runs nor is going to."""
 
-WINDING_DOWN: Final = STOPPED | {Phase.STOPPING, Phase.STRAY}
+WINDING_DOWN: Final = STOPPED | {TaskPhase.STOPPING, TaskPhase.STRAY}
 """The phases from which a task never serves again."""
 
-_INTERRUPTIONS: Final = frozenset({Phase.STOPPING, Phase.STRAY})
+_INTERRUPTIONS: Final = frozenset({TaskPhase.STOPPING, TaskPhase.STRAY})
 """An order or an error stops a task, and a lost engine or a stall makes it a stray."""
 
-_SUCCESSORS: Final[Mapping[Phase, frozenset[Phase]]] = {
-    Phase.FINDING: _INTERRUPTIONS | OFFLINE | {Phase.PREPARING, Phase.RESUMING},
-    Phase.PREPARING: _INTERRUPTIONS | {Phase.STARTING, Phase.CLEANING_UP, Phase.ENDED},
-    Phase.RESUMING: _INTERRUPTIONS | OFFLINE | {Phase.STARTING, Phase.RUNNING},
-    Phase.STARTING: _INTERRUPTIONS | {Phase.RUNNING, Phase.CLEANING_UP},
-    Phase.RUNNING: _INTERRUPTIONS | {Phase.CLEANING_UP},
-    Phase.STARTING_OFFLINE: _INTERRUPTIONS | {Phase.CLEANING_UP},
-    Phase.RUNNING_OFFLINE: _INTERRUPTIONS | {Phase.CLEANING_UP},
-    Phase.STOPPING: _INTERRUPTIONS | {Phase.CLEANING_UP},
-    Phase.CLEANING_UP: _INTERRUPTIONS | {Phase.ENDED},
-    Phase.STRAY: frozenset({Phase.AWAITING_ENGINE, Phase.ENDED}),
-    Phase.AWAITING_ENGINE: frozenset({Phase.ENDED}),
-    Phase.ENDED: _INTERRUPTIONS,  # The container of an unstarted task is deleted in this phase.
+_SUCCESSORS: Final[Mapping[TaskPhase, frozenset[TaskPhase]]] = {
+    TaskPhase.FINDING: _INTERRUPTIONS | OFFLINE | {TaskPhase.PREPARING, TaskPhase.RESUMING},
+    TaskPhase.PREPARING: _INTERRUPTIONS
+    | {TaskPhase.STARTING, TaskPhase.CLEANING_UP, TaskPhase.ENDED},
+    TaskPhase.RESUMING: _INTERRUPTIONS | OFFLINE | {TaskPhase.STARTING, TaskPhase.RUNNING},
+    TaskPhase.STARTING: _INTERRUPTIONS | {TaskPhase.RUNNING, TaskPhase.CLEANING_UP},
+    TaskPhase.RUNNING: _INTERRUPTIONS | {TaskPhase.CLEANING_UP},
+    TaskPhase.STARTING_OFFLINE: _INTERRUPTIONS | {TaskPhase.CLEANING_UP},
+    TaskPhase.RUNNING_OFFLINE: _INTERRUPTIONS | {TaskPhase.CLEANING_UP},
+    TaskPhase.STOPPING: _INTERRUPTIONS | {TaskPhase.CLEANING_UP},
+    TaskPhase.CLEANING_UP: _INTERRUPTIONS | {TaskPhase.ENDED},
+    TaskPhase.STRAY: frozenset({TaskPhase.AWAITING_ENGINE, TaskPhase.ENDED}),
+    TaskPhase.AWAITING_ENGINE: frozenset({TaskPhase.ENDED}),
+    TaskPhase.ENDED: _INTERRUPTIONS,  # The container of an unstarted task is deleted in this phase.
 }

@@ -39,7 +39,7 @@ from agent.tasks.phase import (
     OFFLINE,
     STOPPED,
     WINDING_DOWN,
-    Phase,
+    TaskPhase,
 )
 from agent.tasks.reporter import Reporter
 from agent.tasks.start_limiter import StartLimiter
@@ -109,7 +109,9 @@ class ServiceTask:
         self._changes = Changes()
         self._holdup: Holdup | None = None
         self._reporter = Reporter(task, session, container, self._backend)
-        self.phase = Phase.STRAY if task.status.state >= TaskState.COMPLETE else Phase.FINDING
+        self.phase = (
+            TaskPhase.STRAY if task.status.state >= TaskState.COMPLETE else TaskPhase.FINDING
+        )
 
     @property
     def name(self) -> str:
@@ -125,7 +127,7 @@ class ServiceTask:
             self.task = task or self.task
             self._changes.notify()
 
-    def _enter(self, phase: Phase) -> None:
+    def _enter(self, phase: TaskPhase) -> None:
         self.phase = self.phase.to(phase)
         self._changes.notify()
 
@@ -137,7 +139,7 @@ class ServiceTask:
     @property
     def is_stray(self) -> bool:
         """Whether the managers consider the task ended, although its command may still run."""
-        if self.phase is Phase.STRAY:
+        if self.phase is TaskPhase.STRAY:
             return True
         return self._is_written_off and self.phase not in HOLDS_NOTHING
 
@@ -153,23 +155,23 @@ class ServiceTask:
             ResumeAgainError: a new object must adopt the running container.
         """
         try:
-            if self.phase is Phase.FINDING:
+            if self.phase is TaskPhase.FINDING:
                 engine_guard = self.container.guard(lambda: self._should_stop)
                 await first_of(
                     self._live(), engine_guard, self._guard_start(), self._guard_holdups()
                 )
         except ContainerLostError as lost:
-            self._enter(Phase.STRAY)
+            self._enter(TaskPhase.STRAY)
             if self._reporter.state <= TaskState.RUNNING:  # Otherwise, only its clean-up waited.
                 await self._give_up(lost)
         except ResumeAgainError:
             if not self._is_written_off:
                 raise
         if self.is_stray:
-            self._enter(Phase.STRAY)
-        if self.phase in {Phase.STRAY, Phase.AWAITING_ENGINE}:
+            self._enter(TaskPhase.STRAY)
+        if self.phase in {TaskPhase.STRAY, TaskPhase.AWAITING_ENGINE}:
             await first_of(self._stop_stray(), self._stop_held_up_stray())
-        self._enter(Phase.ENDED)
+        self._enter(TaskPhase.ENDED)
         await self._changes.until(lambda: self._assignment is None)
         await self.delete()
 
@@ -211,7 +213,7 @@ class ServiceTask:
         """Whether the task's start cannot go on, because the networks are stalled."""
         if self.phase not in BLOCKED_BY_STALL or not self._networks.is_stalled:
             return False
-        if self.phase is Phase.STARTING_OFFLINE:
+        if self.phase is TaskPhase.STARTING_OFFLINE:
             return self._may_run  # Otherwise, its own outcome is about to be reported.
         networks = self._networks.running
         if networks is None or overlays(self.task):
@@ -265,7 +267,7 @@ class ServiceTask:
                     self._react_to(holdup)
 
     def _react_to(self, holdup: Holdup) -> None:
-        is_stopping = self._should_stop or self.phase is Phase.STOPPING
+        is_stopping = self._should_stop or self.phase is TaskPhase.STOPPING
         if holdup.progress is Progress.EXITED:
             self._backend.withdraw_endpoints()
         if holdup.seconds >= self._timing.patience:
@@ -300,7 +302,7 @@ class ServiceTask:
             async for holdup in holdups:
                 self._holdup = holdup
                 self._changes.notify()
-                may_run = self.phase is Phase.STRAY and not self._may_start_late
+                may_run = self.phase is TaskPhase.STRAY and not self._may_start_late
                 if holdup is not None and may_run:
                     await self._stop_stray_directly()
 
@@ -309,7 +311,7 @@ class ServiceTask:
             self._backend.withdraw()
             with self._cleaning_up():
                 await self._backend.detach()
-            self._enter(Phase.AWAITING_ENGINE)
+            self._enter(TaskPhase.AWAITING_ENGINE)
 
     async def _held_up(self) -> None:
         """Wait for the next holdup."""
@@ -367,7 +369,7 @@ class ServiceTask:
         with self._cleaning_up():
             await self._backend.detach()  # its addresses go to other tasks
         if has_ended and not problem:
-            self._enter(Phase.AWAITING_ENGINE)
+            self._enter(TaskPhase.AWAITING_ENGINE)
 
     async def _stop_stray(self) -> None:
         """Stop the container of a task that was given up, as soon as its runtime responds."""
@@ -389,7 +391,9 @@ class ServiceTask:
                 await self._delete_container()
             elif observed is not None and not observed.state.over:
                 await self._stop()
-                if self.phase is Phase.AWAITING_ENGINE:  # Its process had ended before this stop.
+                if (
+                    self.phase is TaskPhase.AWAITING_ENGINE
+                ):  # Its process had ended before this stop.
                     await self._report_exit_code()
             elif observed is not None:
                 await self._report_exit_code()
@@ -441,7 +445,7 @@ class ServiceTask:
 
         The report follows the stop, because it makes the managers start a replacement.
         """
-        self._enter(Phase.STOPPING)
+        self._enter(TaskPhase.STOPPING)
         await self._stop()
         await self._end(TaskState.FAILED, reason)
 
@@ -452,7 +456,7 @@ class ServiceTask:
 
         The report comes first, because the clean-up needs the data plane, which may be stalled.
         """
-        self._enter(Phase.CLEANING_UP)
+        self._enter(TaskPhase.CLEANING_UP)
         self._backend.withdraw()
         self._reporter.report(state, err, reason=reason)
         with self._cleaning_up():
@@ -460,7 +464,7 @@ class ServiceTask:
 
     async def _end_unstarted(self, state: TaskState, err: str = "") -> None:
         """Report the end of a task whose command has never run, and then delete its container."""
-        self._enter(Phase.ENDED)
+        self._enter(TaskPhase.ENDED)
         self._backend.withdraw()
         self._reporter.report(state, err, has_container=False)
         await self._networks.started()
@@ -485,7 +489,7 @@ class ServiceTask:
 
     async def _start(self, leftover: Observed | None) -> None:
         """Start a new container, or end the task. ``leftover`` is one that has never started."""
-        self._enter(Phase.PREPARING)
+        self._enter(TaskPhase.PREPARING)
         state = self.task.status.state
         if TaskState.STARTING <= state < TaskState.COMPLETE:
             await self._end_unstarted(TaskState.FAILED, explain_absence(self.task.status, leftover))
@@ -495,7 +499,7 @@ class ServiceTask:
         if leftover is not None:
             await self._delete_container()  # an earlier agent may have left it half set up
         if state >= TaskState.COMPLETE:
-            self._enter(Phase.ENDED)
+            self._enter(TaskPhase.ENDED)
             return
         if not self._should_stop and not await self._prepare():
             return
@@ -535,26 +539,26 @@ class ServiceTask:
             await self._end(TaskState.FAILED, str(error))
             return
         self._reporter.note_start()
-        self._enter(Phase.STARTING)
+        self._enter(TaskPhase.STARTING)
 
     async def _adopt(self, observed: Observed) -> None:
         """Take over a container that an earlier agent has started, as far as the networks allow."""
         self._reporter.note_start()
         is_online = self._networks.running is not None
         if is_online:
-            self._enter(Phase.RESUMING)
+            self._enter(TaskPhase.RESUMING)
             if observed.state is State.RUNNING:
                 is_online = await first_of(self._resume(observed), self._data_plane_stalled()) == 0
         is_running = self._reporter.state is TaskState.RUNNING
         if is_online:
-            self._enter(Phase.RUNNING if is_running else Phase.STARTING)
+            self._enter(TaskPhase.RUNNING if is_running else TaskPhase.STARTING)
         elif is_running:
-            self._enter(Phase.RUNNING_OFFLINE)
+            self._enter(TaskPhase.RUNNING_OFFLINE)
         elif self._backend.stage() is Stage.SERVING:  # The earlier agent's report was lost.
-            self._enter(Phase.RUNNING_OFFLINE)
+            self._enter(TaskPhase.RUNNING_OFFLINE)
             self._report_running()
         else:
-            self._enter(Phase.STARTING_OFFLINE)
+            self._enter(TaskPhase.STARTING_OFFLINE)
 
     async def _resume(self, observed: Observed) -> None:
         """Take over the endpoints and ports of a container that an earlier agent has started."""
@@ -672,7 +676,7 @@ class ServiceTask:
         loop = asyncio.get_running_loop()
         began = loop.time()
         is_reported = False
-        is_health_reported = self.phase is Phase.RUNNING
+        is_health_reported = self.phase is TaskPhase.RUNNING
 
         def is_well() -> bool:
             observed = self.container.observed
@@ -693,7 +697,7 @@ class ServiceTask:
                 break
             if not is_reported and is_well() and self._backend.is_like_portless_peers():
                 self._backend.announce_portless()
-                self._enter(Phase.RUNNING)
+                self._enter(TaskPhase.RUNNING)
                 self._report_running()
                 is_reported = True
             is_slow = loop.time() - began >= self._timing.health_report
@@ -703,7 +707,7 @@ class ServiceTask:
             self._backend.announce_names()
             await self._changes.changed(self._timing.poll)  # the kernel does not report a listen()
         if is_well() and not is_reported:
-            self._enter(Phase.RUNNING)
+            self._enter(TaskPhase.RUNNING)
             self._report_running()
 
     async def _finish(self) -> None:
@@ -724,7 +728,7 @@ class ServiceTask:
             if unhealthy:  # the command still runs
                 ended = asyncio.get_running_loop().create_future()
             if stopping or unhealthy:
-                self._enter(Phase.STOPPING)
+                self._enter(TaskPhase.STOPPING)
                 with self._cleaning_up():
                     await self._backend.drain(ended)
                 problem = await self._stop()
@@ -739,7 +743,7 @@ class ServiceTask:
             error = unhealthy_error(self.container.observed, output)
             await self._end(TaskState.FAILED, error, TaskReason.UNHEALTHY)
         else:
-            self._enter(Phase.CLEANING_UP)
+            self._enter(TaskPhase.CLEANING_UP)
             self._backend.withdraw()
             self.report_container()
             with self._cleaning_up():

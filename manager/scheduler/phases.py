@@ -19,7 +19,7 @@ MIN_RUN: Final = SECOND
 """Run time in nanoseconds below which an exit is early, however short the monitoring period is."""
 
 
-class Phase(Enum):
+class UpdatePhase(Enum):
     """A slot's progress towards the service's spec."""
 
     UNCHANGED = auto()
@@ -58,38 +58,38 @@ class Effect(Flag):
     """Other replicas are stopped although it is not serving."""
 
 
-EFFECTS: Final[Mapping[Phase, Effect]] = {
-    Phase.UNCHANGED: Effect.NONE,
-    Phase.OUTDATED: Effect.NONE,
-    Phase.INTERRUPTED: Effect.UNDER_WAY,
-    Phase.STARTING: Effect.UNDER_WAY | Effect.HOLDS_TURN,
-    Phase.HEALTHY: Effect.UNDER_WAY,
-    Phase.UPDATED: Effect.NONE,
-    Phase.FINISHED: Effect.MAY_BE_DOWN,
-    Phase.EXITED: Effect.FAILURE | Effect.MAY_BE_DOWN,
-    Phase.FAILED: Effect.FAILURE | Effect.MAY_BE_DOWN,
-    Phase.RETRYING: Effect.FAILURE | Effect.UNDER_WAY | Effect.HOLDS_TURN,
+EFFECTS: Final[Mapping[UpdatePhase, Effect]] = {
+    UpdatePhase.UNCHANGED: Effect.NONE,
+    UpdatePhase.OUTDATED: Effect.NONE,
+    UpdatePhase.INTERRUPTED: Effect.UNDER_WAY,
+    UpdatePhase.STARTING: Effect.UNDER_WAY | Effect.HOLDS_TURN,
+    UpdatePhase.HEALTHY: Effect.UNDER_WAY,
+    UpdatePhase.UPDATED: Effect.NONE,
+    UpdatePhase.FINISHED: Effect.MAY_BE_DOWN,
+    UpdatePhase.EXITED: Effect.FAILURE | Effect.MAY_BE_DOWN,
+    UpdatePhase.FAILED: Effect.FAILURE | Effect.MAY_BE_DOWN,
+    UpdatePhase.RETRYING: Effect.FAILURE | Effect.UNDER_WAY | Effect.HOLDS_TURN,
 }
 
 
-def phase_of(service: Service, slot: Slot, monitor: int) -> Phase:
+def phase_of(service: Service, slot: Slot, monitor: int) -> UpdatePhase:
     """Return a slot's phase, with its planned changes. ``monitor`` is the monitoring period."""
     state = slot.state
     is_unsettled = state.update is not None and state.settled_at is None
     if slot.is_outdated:
-        return Phase.INTERRUPTED if is_unsettled else Phase.OUTDATED
+        return UpdatePhase.INTERRUPTED if is_unsettled else UpdatePhase.OUTDATED
     if is_unsettled:
         if state.failed_task:
-            return Phase.RETRYING
-        return Phase.HEALTHY if _is_healthy(slot) else Phase.STARTING
+            return UpdatePhase.RETRYING
+        return UpdatePhase.HEALTHY if _is_healthy(slot) else UpdatePhase.STARTING
     if state.failed_task:
         # A task leaves the history only after the failure action has been decided for it.
         ends = {task.status.state for task in slot.tasks if task.id == state.failed_task}
-        return Phase.EXITED if ends <= {TaskState.COMPLETE} else Phase.FAILED
+        return UpdatePhase.EXITED if ends <= {TaskState.COMPLETE} else UpdatePhase.FAILED
     for task in slot.tasks:
         if has_succeeded(task, monitor) and is_current(service, task):
-            return Phase.FINISHED
-    return Phase.UNCHANGED if state.update is None else Phase.UPDATED
+            return UpdatePhase.FINISHED
+    return UpdatePhase.UNCHANGED if state.update is None else UpdatePhase.UPDATED
 
 
 def has_succeeded(task: Task, monitor: int) -> bool:

@@ -9,7 +9,7 @@ from manager.scheduler.absent_nodes import awaited_node, left_out
 from manager.scheduler.context import Context
 from manager.scheduler.handover import Handover
 from manager.scheduler.old_version import find_old_version
-from manager.scheduler.phases import Phase
+from manager.scheduler.phases import UpdatePhase
 from manager.scheduler.residency import Residency
 from manager.scheduler.slots import Slot, is_global
 from manager.scheduler.updates import Update
@@ -57,7 +57,7 @@ class Roller:
 
     def _is_stalled(self, slot: Slot) -> bool:
         """Return whether an earlier update took a slot down, and its node has not reconnected."""
-        is_taken_down = slot.state.paced and self._update.phase(slot) is Phase.INTERRUPTED
+        is_taken_down = slot.state.paced and self._update.phase(slot) is UpdatePhase.INTERRUPTED
         return is_taken_down and slot.is_occupied and not self._may_update(slot)
 
     def _update_slot(self, slot: Slot) -> None:

@@ -26,7 +26,7 @@ from manager.cluster.tasks import (
     is_current,
     status_time,
 )
-from manager.scheduler.phases import EFFECTS, MIN_RUN, Effect, Phase, has_succeeded, phase_of
+from manager.scheduler.phases import EFFECTS, MIN_RUN, Effect, UpdatePhase, has_succeeded, phase_of
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import has_finished
 from manager.scheduler.slots import Slot
@@ -58,7 +58,7 @@ class Update:
         self.is_active = self._status.state in ACTIVE
         self.is_paused = self._status.state in PAUSED
 
-    def phase(self, slot: Slot) -> Phase:
+    def phase(self, slot: Slot) -> UpdatePhase:
         """Return how far a slot has come towards the current spec."""
         return phase_of(self._service, slot, self.config.monitor)
 
@@ -168,7 +168,7 @@ class Update:
         if not outdated or self.config.delay >= max(self.config.monitor, MIN_RUN):
             return False  # With such a delay, Docker always sees the exit first.
         return (
-            all(self.phase(slot) is Phase.EXITED for slot in failed)
+            all(self.phase(slot) is UpdatePhase.EXITED for slot in failed)
             and all(slot.head is None or is_assigned(slot.head) for slot in members)
             and all(map(_is_between_runs, outdated))
         )

@@ -8,7 +8,7 @@ from aiohttp import web
 from support.waiting import until
 
 from agent.engines import detect, host
-from agent.engines.host import HostEngine, Phase
+from agent.engines.host import EnginePhase, HostEngine
 
 
 @contextlib.asynccontextmanager
@@ -35,7 +35,7 @@ async def test_docker_takes_over_from_podman_but_not_the_other_way(tmp_path, mon
     engine = HostEngine(None)
     async with asyncio.timeout(30), asyncio.TaskGroup() as group:
         running = group.create_task(engine.run())
-        await until(lambda: engine.state.value.phase is Phase.ABSENT)
+        await until(lambda: engine.state.value.phase is EnginePhase.ABSENT)
         async with serving(podman, "Podman Engine"):
             assert (await engine.up()).version.podman
             async with serving(docker, "Engine"):

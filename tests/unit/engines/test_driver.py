@@ -19,7 +19,7 @@ from agent.engines.descriptions import Container
 from agent.engines.detect import TASK_OPTION
 from agent.engines.driver import Driver
 from agent.engines.gateways import GatewayAddresses, GatewayBridge, read_bridge
-from agent.engines.host import EngineState, HostEngine, Phase
+from agent.engines.host import EnginePhase, EngineState, HostEngine
 from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.networks.unconfirmed import CATCH_UP
 from agent.tasks.endpoints import task_endpoints
@@ -358,12 +358,12 @@ async def test_after_an_outage_the_engine_decides_about_a_container_without_a_pr
         await dockerd.run()
         await asyncio.sleep(5)
         assert published(world), "the first connection to the engine is no outage"
-        host.state.set(EngineState(phase=Phase.DOWN))
+        host.state.set(EngineState(phase=EnginePhase.DOWN))
         await until(lambda: published(world) is None)
         assert world.gossip.entries, "its address stays reachable"
         if has_ended:
             await dockerd.call("NetworkDriver.Leave", EndpointID=ENDPOINT)
-        host.state.set(EngineState(phase=Phase.UP))
+        host.state.set(EngineState(phase=EnginePhase.UP))
         await asyncio.sleep(CATCH_UP - 2)
         assert published(world) is None
         await asyncio.sleep(4)

@@ -8,7 +8,7 @@ from support.managers.scheduling.queries import deploy, end, running, seconds_un
 from support.managers.scheduling.services import constrained, scaled, with_health_check
 
 from manager.cluster.services import roll_back_service
-from manager.scheduler.phases import EFFECTS, Phase
+from manager.scheduler.phases import EFFECTS, UpdatePhase
 from swarm.model import NodeAvailability, TaskState
 
 BOTH_ORDERS = pytest.mark.parametrize("start_first", [False, True])
@@ -43,7 +43,7 @@ def set_behaviour(world, revision, behaviour):
 
 
 def test_the_table_covers_every_phase():
-    assert EFFECTS.keys() == set(Phase)
+    assert EFFECTS.keys() == set(UpdatePhase)
 
 
 # Advancing

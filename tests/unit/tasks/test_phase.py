@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.tasks.phase import BEFORE_CONNECTION, BLOCKED_BY_STALL, WINDING_DOWN, Phase
+from agent.tasks.phase import BEFORE_CONNECTION, BLOCKED_BY_STALL, WINDING_DOWN, TaskPhase
 from swarm.errors import InvariantError
 
 
@@ -15,22 +15,23 @@ def can_follow(phase, successor):
 
 def reachable(start):
     found = {start}
-    for _ in Phase:
-        found |= {later for phase in found for later in Phase if can_follow(phase, later)}
+    for _ in TaskPhase:
+        found |= {later for phase in found for later in TaskPhase if can_follow(phase, later)}
     return found
 
 
 def test_every_phase_is_reached_and_leads_to_the_end():
-    assert reachable(Phase.FINDING) == set(Phase)
-    assert all(Phase.ENDED in reachable(phase) for phase in Phase)
+    assert reachable(TaskPhase.FINDING) == set(TaskPhase)
+    assert all(TaskPhase.ENDED in reachable(phase) for phase in TaskPhase)
 
 
 @pytest.mark.parametrize(
-    "phase", [phase for phase in Phase if phase not in {Phase.STRAY, Phase.AWAITING_ENGINE}]
+    "phase",
+    [phase for phase in TaskPhase if phase not in {TaskPhase.STRAY, TaskPhase.AWAITING_ENGINE}],
 )
 def test_an_error_or_a_loss_can_end_any_phase(phase):
-    assert can_follow(phase, Phase.STOPPING)
-    assert can_follow(phase, Phase.STRAY)
+    assert can_follow(phase, TaskPhase.STOPPING)
+    assert can_follow(phase, TaskPhase.STRAY)
 
 
 def test_a_task_that_winds_down_never_serves_again():
@@ -38,4 +39,6 @@ def test_a_task_that_winds_down_never_serves_again():
 
 
 def test_the_start_is_guarded_for_as_long_as_a_stall_can_block_it():
-    assert {phase for phase in Phase if reachable(phase) & BLOCKED_BY_STALL} == BEFORE_CONNECTION
+    assert {
+        phase for phase in TaskPhase if reachable(phase) & BLOCKED_BY_STALL
+    } == BEFORE_CONNECTION

@@ -17,7 +17,7 @@ from support.samples.networks import current_networks
 from support.waiting import until
 
 from agent.config import Options
-from agent.engines.host import EngineState, HostEngine, Phase
+from agent.engines.host import EnginePhase, EngineState, HostEngine
 from agent.engines.plugins import Plugins
 from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
 from agent.ports.allowlist_filter import ClientFilter
@@ -280,7 +280,7 @@ class RunnerRig:
         self.listening = lambda netns, _: {4} if netns == "/proc/1/ns/net" else set()
         nowhere = Path("/nowhere")
         engine = HostEngine(nowhere)
-        engine.state.set(EngineState(phase=Phase.ABSENT, since=float("inf")))
+        engine.state.set(EngineState(phase=EnginePhase.ABSENT, since=float("inf")))
         self.host = ImageHost(
             settings=Options(run_dir=nowhere, state_dir=nowhere, hostname="w1"),
             node_id="n1",
@@ -1330,7 +1330,7 @@ async def test_a_quiet_node_rarely_searches_for_strays(world, virtual_clock, cau
         if cause == "a task ends":
             world.remove(task().id)
         if cause == "the engine changes":
-            world.host.engine.state.set(EngineState(phase=Phase.CONNECTING, since=0))
+            world.host.engine.state.set(EngineState(phase=EnginePhase.CONNECTING, since=0))
         await asyncio.sleep(CLEANUP_SECONDS)
         assert search.await_count == 2
 
