@@ -15,7 +15,7 @@
 - ``linux`` wraps netlink, sysctls and other kernel interfaces. ``nft`` manages nftables tables.
 - ``diagnostics`` answers diagnostic queries.
 - ``rehearsal`` tries a node's networks and tasks before ``swarm migrate`` changes anything.
-- ``watched`` lets one component wait for the state of another.
+- ``watched`` lets one component wait for the state of another. ``status`` is the node's state.
 
 ``docs/internals/architecture.md`` follows commands through these packages.
 """

@@ -48,6 +48,7 @@ from agent.lifecycle.crashes import (
 from agent.lifecycle.stop_limit import limit_stop
 from agent.lifecycle.supervision import cancel, first_of
 from agent.linux.descriptors import allow_many
+from agent.member import departure
 from agent.member.addressing import follow_host
 from agent.member.member import Member
 from agent.member.state import RunDirectory
@@ -152,13 +153,7 @@ async def serve(
     api = parts.api(
         run_dir / DAEMON_SOCKET,
         LocalService(member, runtime, containers),
-        ManagerProxy(
-            run_dir,
-            member.require_manager,
-            lambda: member.manager_problem,
-            member.is_manager_starting,
-            partial(create_network, member),
-        ),
+        ManagerProxy(run_dir, member.status, partial(create_network, member)),
         group=options.socket_group,
     )
     docker = parts.docker_socket(settings, keeper)
@@ -212,13 +207,13 @@ async def _probation(crashes: Crashes, docker: DockerSocket, member: Member) -> 
     if not crashes.is_repeated:
         return
     if crashes.is_loop:
-        member.crash_problem = status_message(
+        member.status.crash_problem = status_message(
             f"the daemon has crashed at least {LOOP_RUNS} times in a row",
             "see 'journalctl -u swarm' on that node",
         )
     await first_of(asyncio.sleep(crashes.probation), docker.run_detached())
-    member.crash_problem = ""
-    member.changes.notify()
+    member.status.crash_problem = ""
+    member.status.changes.notify()
 
 
 def _has_only_podman(options: config.Options, redirect: Redirect) -> bool:
@@ -241,7 +236,7 @@ async def _withdraw(
     try:
         for container in runtime.list():
             await containers.remove(container.spec.id, force=True)
-        await member.withdraw()
+        await departure.withdraw(member)
     except SwarmError as error:
         log.warning("daemon.withdrawal.incomplete", reason=str(error))
     stop()

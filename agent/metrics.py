@@ -104,7 +104,7 @@ class Metrics(Collector):
         return ()
 
     async def _read(self) -> list[Metric]:
-        now = self._member.lifecycle
+        now = self._member.status.lifecycle
         states = {state.value: state is now for state in type(now)}
         metrics = [
             _gauge("node_lifecycle", "1 for the current state of the node.", states, "state")

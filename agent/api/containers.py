@@ -164,7 +164,7 @@ class Containers:
 
         The list is empty if the host is not part of a swarm.
         """
-        networks = self._member.current_networks
+        networks = self._member.status.current_networks
         return [] if networks is None else networks.attachments(container_id)
 
     def _container_id(self, reference: str) -> str:

@@ -14,6 +14,8 @@ import grpc.aio
 
 from agent.api.errors import Context
 from agent.member.manager_client import explain_outage, open_channel
+from agent.status import NodeStatus
+from swarm.errors import PreconditionError
 from swarm.net.grpc_errors import explain
 from swarm.net.grpc_streams import copy_responses
 
@@ -68,24 +70,18 @@ class ManagerProxy(grpc.GenericRpcHandler):
 
     Args:
         run_dir: contains the manager process's socket.
-        require_manager: raises unless this node is a manager.
-        problem: returns why the manager is not serving, if it has reported a reason.
-        is_starting: returns whether the manager process is about to open its socket.
+        status: says whether this node is a manager, and why its manager does not serve.
         create_network: runs a ``CreateNetwork`` call, given the function that forwards it.
     """
 
     def __init__(
         self,
         run_dir: Path,
-        require_manager: Callable[[], object],
-        problem: Callable[[], str],
-        is_starting: Callable[[], bool] = lambda: False,
-        create_network: Callable[[_Forward], Awaitable[bytes]] = lambda forward: forward(),
+        status: NodeStatus,
+        create_network: Callable[[_Forward], Awaitable[bytes]],
     ) -> None:
         self._run_dir = run_dir
-        self._require_manager = require_manager
-        self._problem = problem
-        self._is_starting = is_starting
+        self._status = status
         self._create_network = create_network
         self._channel: grpc.aio.Channel | None = None
 
@@ -137,7 +133,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
         code = error.code()
         text = explain(error, "the manager of this node")
         metadata = tuple(error.trailing_metadata() or ())
-        if outage := explain_outage(error, self._problem()):
+        if outage := explain_outage(error, self._status.manager_problem):
             code, text = grpc.StatusCode.UNAVAILABLE, outage
         await context.abort(code, text, metadata)
 
@@ -146,7 +142,7 @@ class ManagerProxy(grpc.GenericRpcHandler):
         deadline = time.monotonic() + START_SECONDS
         while True:
             channel = await self._usable_channel()
-            if not self._is_starting() or time.monotonic() >= deadline:
+            if not self._status.is_manager_starting or time.monotonic() >= deadline:
                 return channel
             if channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY:
                 return channel
@@ -157,7 +153,8 @@ class ManagerProxy(grpc.GenericRpcHandler):
 
         A failed channel would reject calls until its next connection attempt.
         """
-        self._require_manager()
+        if refusal := self._status.why_no_manager_role:
+            raise PreconditionError(refusal)
         old = self._channel
         if old is not None and old.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
             self._channel = None

@@ -15,7 +15,7 @@ from agent.api.containers import Containers
 from agent.api.errors import Context
 from agent.diagnostics.answers import Answers
 from agent.engines.detect import find_engine
-from agent.member import addressing, admission
+from agent.member import addressing, admission, departure
 from agent.member.member import Member
 from agent.member.settings import AddressOptions
 from agent.networks import Attachment, NetnsOwner
@@ -48,8 +48,8 @@ class LocalService:
 
     async def Info(self, request: local_pb2.InfoRequest, _: Context) -> local_pb2.InfoResponse:
         if request.await_start:
-            await self._member.wait_for_start()
-        log_kind = await self._member.log_kind()
+            await self._member.waits.for_start()
+        log_kind = await self._member.role.log_kind()
         return self._describe(log_kind)
 
     async def read_directly(self, method: str, _: bytes) -> bytes:
@@ -64,12 +64,14 @@ class LocalService:
         response = local_pb2.InfoResponse(
             version=version(),
             hostname=member.settings.node_name,
-            lifecycle=local_pb2.NodeLifecycle.Value(f"NODE_LIFECYCLE_{member.lifecycle.name}"),
-            local_node_state=local_pb2.NodeLifecycle.Value(
-                f"NODE_LIFECYCLE_{member.local_node_state.name}"
+            lifecycle=local_pb2.NodeLifecycle.Value(
+                f"NODE_LIFECYCLE_{member.status.lifecycle.name}"
             ),
-            error=member.error,
-            problem=member.problem,
+            local_node_state=local_pb2.NodeLifecycle.Value(
+                f"NODE_LIFECYCLE_{member.status.local_node_state.name}"
+            ),
+            error=member.status.error,
+            problem=member.status.problem,
             engine=str(find_engine(member.settings.engine) or ""),
             state_dir=str(member.settings.state_dir),
             containers_running=sum(container.state is State.RUNNING for container in containers),
@@ -77,7 +79,7 @@ class LocalService:
             networks=len(self._network_names()),
         )
         convert.set_time(response.started_at, self._started_at)
-        status_problem = problem_in(member.problem)
+        status_problem = problem_in(member.status.problem)
         if status_problem is not None:
             response.status_problem.CopyFrom(codec.encode(status_problem))
         engine_problem = problem_in(member.engine.state.value.problem)
@@ -125,7 +127,7 @@ class LocalService:
     async def Unlock(
         self, request: local_pb2.UnlockRequest, _: Context
     ) -> local_pb2.UnlockResponse:
-        await self._member.unlock(request.unlock_key)
+        await self._member.role.unlock(request.unlock_key)
         return local_pb2.UnlockResponse()
 
     async def SetAddresses(
@@ -144,7 +146,7 @@ class LocalService:
     async def Reconnect(
         self, request: local_pb2.ReconnectRequest, _: Context
     ) -> local_pb2.ReconnectResponse:
-        await self._member.reconnect(request.remote_addrs)
+        await addressing.reconnect(self._member, request.remote_addrs)
         return local_pb2.ReconnectResponse()
 
     async def Backup(
@@ -174,13 +176,13 @@ class LocalService:
         return local_pb2.PreferAddressesResponse()
 
     async def Leave(self, request: local_pb2.LeaveRequest, _: Context) -> local_pb2.LeaveResponse:
-        await self._member.leave(force=request.force)
+        await departure.leave(self._member, force=request.force)
         return local_pb2.LeaveResponse()
 
     async def AwaitLeave(
         self, request: local_pb2.AwaitLeaveRequest, _: Context
     ) -> local_pb2.AwaitLeaveResponse:
-        await self._member.wait_for_leave(request.node_id)
+        await self._member.waits.for_leave(request.node_id)
         return local_pb2.AwaitLeaveResponse()
 
     # -- containers --------------------------------------------------------------------------
@@ -255,7 +257,7 @@ class LocalService:
     async def ListContainers(
         self, request: local_pb2.ListContainersRequest, _: Context
     ) -> local_pb2.ListContainersResponse:
-        await self._member.wait_for_restore()
+        await self._member.waits.for_restore()
         if request.container:
             containers = [self._runtime.get(request.container)]
         else:
@@ -288,7 +290,7 @@ class LocalService:
     async def ConnectNetwork(
         self, request: local_pb2.ConnectNetworkRequest, _: Context
     ) -> local_pb2.ConnectNetworkResponse:
-        await self._member.wait_for_restore()
+        await self._member.waits.for_restore()
         spec = self._runtime.get(request.container).spec
         attachment = await self._containers.connect(
             convert.attach_request(request.network, spec.id, spec.name)
@@ -298,18 +300,18 @@ class LocalService:
     async def DisconnectNetwork(
         self, request: local_pb2.DisconnectNetworkRequest, _: Context
     ) -> local_pb2.DisconnectNetworkResponse:
-        await self._member.wait_for_restore()
+        await self._member.waits.for_restore()
         await self._containers.disconnect(request.container, request.network, force=request.force)
         return local_pb2.DisconnectNetworkResponse()
 
     async def AttachNamespace(
         self, request: local_pb2.AttachNamespaceRequest, _: Context
     ) -> local_pb2.AttachNamespaceResponse:
-        await self._member.wait_for_restore()
+        await self._member.waits.for_restore()
         netns = convert.netns_path(request)
         container_id, name = await self._containers.identify(netns)
         wanted = convert.attach_request(request.network, container_id, request.name or name)
-        attachment = await self._member.networks().attach(
+        attachment = await self._member.networks().connector.attach(
             replace(
                 wanted,
                 netns=netns,
@@ -323,7 +325,7 @@ class LocalService:
     async def DetachNamespace(
         self, request: local_pb2.DetachNamespaceRequest, _: Context
     ) -> local_pb2.DetachNamespaceResponse:
-        await self._member.wait_for_restore()
+        await self._member.waits.for_restore()
         await self._containers.detach_namespace(request.endpoint, request.network)
         return local_pb2.DetachNamespaceResponse()
 
@@ -337,7 +339,7 @@ class LocalService:
     async def ListLocalNetworks(
         self, request: local_pb2.ListLocalNetworksRequest, _: Context
     ) -> local_pb2.ListLocalNetworksResponse:
-        await self._member.wait_for_restore()
+        await self._member.waits.for_restore()
         response = local_pb2.ListLocalNetworksResponse()
         running = self._member.running
         if running is None or running.networks is None or running.dataplane is None:
@@ -355,7 +357,7 @@ class LocalService:
     async def ListEndpoints(
         self, request: local_pb2.ListEndpointsRequest, _: Context
     ) -> local_pb2.ListEndpointsResponse:
-        await self._member.wait_for_restore()
+        await self._member.waits.for_restore()
         response = local_pb2.ListEndpointsResponse()
         try:
             networks = self._member.networks()
@@ -401,7 +403,7 @@ class LocalService:
 
     def _network_names(self) -> dict[str, str]:
         """Map the ID of each network in use on this node to its name."""
-        networks = self._member.current_networks
+        networks = self._member.status.current_networks
         if networks is None:
             return {}
         return {network.id: network.name for network in networks.local.in_use()}

@@ -11,6 +11,6 @@ async def find_stalls(member: Member) -> tuple[Stall, ...]:
     stalls: list[Stall] = []
     if member.running is not None and member.running.stalled_seconds:
         stalls.append(Stall(part=Part.DATAPLANE, seconds=member.running.stalled_seconds))
-    if member.manager is not None and not member.manager.is_starting:
+    if member.status.manager is not None and not member.status.manager.is_starting:
         stalls += await member.manager_client.stalls()
     return tuple(stalls)

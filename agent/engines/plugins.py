@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import importlib
 import select
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -30,6 +30,7 @@ from agent.networks import Networks, NetworksGate
 from agent.session.events import SessionPhase
 from agent.session.service import Session
 from agent.session.wire import SwarmSubnets, networks_untrusted, subnets_untrusted
+from agent.status import NodeStatus
 from agent.watched import Watched, next_poll
 from swarm.api.overswarm.v1.networks_pb2 import ConfirmNetworksRequest, WatchNetworksRequest
 from swarm.api.overswarm.v1.networks_pb2_grpc import AttachableNetworksStub
@@ -55,9 +56,7 @@ class Plugins:
         run_dir: the daemon's run directory.
         state_dir: the daemon's state directory.
         engine: the host's container engine.
-        problem: returns why the node's networks do not run, as the end of a sentence.
-        no_traffic: returns why running networks cannot carry traffic, or an empty string.
-        is_starting: returns whether the networks are starting, and making progress.
+        status: explains to the engines why a call fails.
         cni_server: creates the server that the CNI plugin calls.
         cni_service: creates the writer of the runtimes' network files.
 
@@ -70,10 +69,8 @@ class Plugins:
         run_dir: Path,
         state_dir: Path,
         engine: HostEngine,
-        problem: Callable[[], str],
-        no_traffic: Callable[[], str] = str,
+        status: NodeStatus,
         *,
-        is_starting: Callable[[], bool] = bool,
         cni_server: type[CniServer] = CniServer,
         cni_service: type[CniService] = CniService,
     ) -> None:
@@ -81,16 +78,14 @@ class Plugins:
         self._state_dir = state_dir
         self.engine = engine
         self.subnets = SharedSubnets()
-        self._gate = NetworksGate(problem, is_starting)
+        self._gate = NetworksGate(status)
         self._has_docker = False
         self._docker: Watched[DockerPlugin | None] = Watched(None)
         self._attachable: Watched[tuple[Network, ...] | None] = Watched(None)
         self._cni: CniService | None = None
         self._session: Session | None = None
         self._create_cni = cni_service
-        self._cni_server = cni_server(
-            run_dir / SOCKET, self._gate, no_manager=self._no_manager, no_traffic=no_traffic
-        )
+        self._cni_server = cni_server(run_dir / SOCKET, self._gate, no_manager=self._no_manager)
 
     async def run(self) -> None:
         """Serve the sockets until cancelled."""

@@ -1,10 +1,12 @@
 """Manages this node's membership in its cluster.
 
-Start with ``member``, then read ``running``.
+Start with ``member``, then read ``RunningMember.run``, which shows the order of the start.
 
-- ``member``: :class:`Member`, which handles restarts, role changes and leaving.
+- ``member``: :class:`Member`, which assembles the parts and resumes a stored membership.
+- ``status``, ``waits``: the node's state and problems, and how requests wait for a state.
+- ``role``: starts, unlocks and stops the manager, and follows promotions and demotions.
 - ``membership``: the state that ends when the node leaves.
-- ``admission``: creates, restores or joins a cluster.
+- ``admission``: creates, restores or joins a cluster. ``departure`` leaves it.
 - ``recovery``: applies the options of ``init --force-new-cluster``.
 - ``running``: runs the session, networks, tasks and gossip while the node is in a cluster.
 - ``parts``: the components that reach the host, which the simulation replaces.

@@ -5,22 +5,36 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+from collections.abc import Sequence
+from typing import Final
 
 import structlog
 
 from agent.linux.addresses import AddressMonitor
 from agent.member import follow
 from agent.member.address import Addresses, host_addresses, resolve, source_address
-from agent.member.member import RECONNECT_TIMEOUT, Member
+from agent.member.join import manager_addresses
+from agent.member.member import Member
 from agent.member.settings import AddressOptions
 from agent.member.state import MemberInfo
+from agent.member.status import LOCKED, Lifecycle
 from agent.watched import wait_for
 from swarm.contract import NOT_IN_SWARM
-from swarm.errors import HostError, InvalidArgumentError, PreconditionError, SwarmError
+from swarm.errors import (
+    DeadlineError,
+    HostError,
+    InvalidArgumentError,
+    PreconditionError,
+    SwarmError,
+)
 from swarm.linux.ipv6 import require_ipv6
+from swarm.model import Peer
 from swarm.net.sockets import split_target
 from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress
+
+RECONNECT_TIMEOUT: Final = 30.0
+"""How long a command waits for the node to become active after an address change, in seconds."""
 
 log = structlog.get_logger(component="member")
 
@@ -30,28 +44,51 @@ async def set_addresses(member: Member, options: AddressOptions) -> MemberInfo:
 
     This also rebuilds a damaged ``node.json``.
     """
-    async with member.changing:
+    async with member.status.changing:
         if member.info is not None:
             if options == AddressOptions():
                 raise InvalidArgumentError(
                     "nothing to change: use --advertise-addr, --data-path-addr or --listen-addr"
                 )
             info = await with_addresses(member, member.info, options)
-        elif member.membership.damage:
-            managers = member.other_managers()
+        elif member.status.membership.damage:
+            managers = member.role.other_managers()
             manager = managers[0] if managers else ""
             info = await member.state_dir.rebuild(await choose_addresses(options, manager))
         else:
             raise PreconditionError(NOT_IN_SWARM)
         member.check_addresses.set()
         await move(member, info)
-    await member.wait_until_active(RECONNECT_TIMEOUT)
+    await member.waits.until_active(RECONNECT_TIMEOUT)
     return info
+
+
+async def reconnect(member: Member, remotes: Sequence[str]) -> None:
+    """Reconnect to the cluster, trying ``remotes`` in addition to the known managers.
+
+    Raise DeadlineError if no manager responds in time, and PreconditionError if this manager
+    is locked.
+    """
+    peers = [Peer(addr=addr) for addr in manager_addresses(remotes)]
+    async with member.status.changing:
+        member.status.require_member(NOT_IN_SWARM)
+        await member.pause_running()
+        known = [peer for peer in member.state_dir.managers if peer.node_id]
+        await member.state_dir.save_managers((*peers, *known))
+        if member.status.manager is not None:
+            await member.status.manager.reconfigure()
+    await member.waits.until_active(RECONNECT_TIMEOUT)
+    if member.status.lifecycle is Lifecycle.LOCKED:
+        raise PreconditionError(f"the addresses are saved, but {LOCKED}")
+    if member.status.lifecycle is not Lifecycle.ACTIVE:
+        raise DeadlineError(
+            f"this node is not connected yet, and keeps trying: {member.status.error}"
+        )
 
 
 async def with_addresses(member: Member, info: MemberInfo, options: AddressOptions) -> MemberInfo:
     """Return a copy of ``info`` in which the addresses set in ``options`` are replaced."""
-    host = await asyncio.to_thread(follow.look, member.other_managers())
+    host = await asyncio.to_thread(follow.look, member.role.other_managers())
     addresses = await asyncio.to_thread(follow.change, info.configured, options, host)
     return dataclasses.replace(info, addresses=addresses, suspended=None)
 
@@ -70,7 +107,7 @@ async def follow_host(member: Member) -> None:
         while True:
             member.check_addresses.clear()
             is_settled = True
-            async with member.changing:
+            async with member.status.changing:
                 try:
                     if member.info is not None:
                         is_settled = await _follow_once(member, member.info)
@@ -83,7 +120,7 @@ async def follow_host(member: Member) -> None:
 
 async def _follow_once(member: Member, info: MemberInfo) -> bool:
     """Adopt the host's current addresses. Return True if no further polling is needed."""
-    host = await asyncio.to_thread(follow.look, member.other_managers())
+    host = await asyncio.to_thread(follow.look, member.role.other_managers())
     addresses = await asyncio.to_thread(follow.follow, info.configured, host)
     problem = follow.missing(addresses, host)
     wanted = dataclasses.replace(info, addresses=addresses, suspended=None)
@@ -95,7 +132,7 @@ async def _follow_once(member: Member, info: MemberInfo) -> bool:
         if is_only_node is None and fallback.listen != info.addresses.listen:
             # The manager cannot answer until it has an address to listen on.
             await move(member, on_loopback)
-            member.membership.address_problem = problem
+            member.status.membership.address_problem = problem
             info = on_loopback
             is_only_node = await _is_only_node(member)
         if is_only_node:
@@ -104,14 +141,14 @@ async def _follow_once(member: Member, info: MemberInfo) -> bool:
             wanted = on_loopback
     if wanted != info:
         await move(member, wanted)
-    member.membership.address_problem = problem
-    member.changes.notify()
+    member.status.membership.address_problem = problem
+    member.status.changes.notify()
     return wanted == info and follow.is_settled(addresses, host)
 
 
 async def _is_only_node(member: Member) -> bool | None:
     """Return whether the swarm has no other node, or None if this manager does not answer."""
-    await member.manager_started()
+    await member.waits.for_manager()
     try:
         return await member.manager_client.count_nodes() == 1
     except SwarmError:
@@ -121,7 +158,7 @@ async def _is_only_node(member: Member) -> bool | None:
 def address_warning(member: Member) -> Problem | None:
     """Return a warning if this is the swarm's only node, and works without a lost address."""
     info = member.info
-    if info is None or info.suspended is None or member.membership.address_problem:
+    if info is None or info.suspended is None or member.status.membership.address_problem:
         return None
     return follow.loopback_warning(info.suspended, info.addresses)
 
@@ -134,7 +171,7 @@ async def move(member: Member, info: MemberInfo) -> None:
     old = member.info
     if old is not None and follow.in_use(old.addresses) == follow.in_use(info.addresses):
         await member.state_dir.save(info)
-        member.info = info
+        member.status.info = info
         return
     log.info(
         "member.moving", advertise=info.addresses.advertise, data_path=info.addresses.data_path
@@ -147,12 +184,12 @@ async def move(member: Member, info: MemberInfo) -> None:
     member.run_dir.forget_gossip_name()
     member.state_dir.learn_nat_problem("")
     await member.state_dir.save(info)
-    member.info = info
-    member.membership.damage = ""
-    member.membership.address_problem = ""
+    member.status.info = info
+    member.status.membership.damage = ""
+    member.status.membership.address_problem = ""
     is_same_manager = old is not None and _of_manager(old) == _of_manager(info)
-    if member.manager is not None and not is_same_manager:
-        await member.manager.reconfigure()
+    if member.status.manager is not None and not is_same_manager:
+        await member.status.manager.reconfigure()
 
 
 def _of_manager(info: MemberInfo) -> tuple[str, str]:

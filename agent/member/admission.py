@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from agent.engines.cni.files import RuntimeFiles
-from agent.member import backup, recovery
+from agent.member import backup, departure, recovery
 from agent.member import join as joining
 from agent.member.address import Addresses
 from agent.member.addressing import choose_addresses, move, with_addresses
@@ -62,7 +62,7 @@ class InitResult(NamedTuple):
 
 async def init(member: Member, options: InitOptions) -> InitResult:
     """Create a cluster with this node as its manager, or recover the cluster of this manager."""
-    async with member.changing:
+    async with member.status.changing:
         if options.force_new_cluster and member.info is not None:
             info = await _force_new_cluster(member, options)
             warnings = await recovery.apply_options(member.manager_client, info.node_id, options)
@@ -77,7 +77,7 @@ async def init(member: Member, options: InitOptions) -> InitResult:
             local = await on_disk(RuntimeFiles(member.settings.run_dir).local_subnets)
             config = init_config(options, addresses, [subnet.cidr for subnet in local])
             await member.state_dir.save_manager_config(config)
-            await member.start_manager().ready(START_TIMEOUT)
+            await member.role.start_manager().ready(START_TIMEOUT)
             if options.spec:
                 await member.manager_client.apply_settings(options.spec)
             info = await _enter_as_manager(member, addresses)
@@ -96,7 +96,7 @@ async def restore(
 
     The source is the encrypted backup ``sealed``, or the compressed ``state`` if that is given.
     """
-    async with member.changing:
+    async with member.status.changing:
         if member.info is not None:
             raise PreconditionError(ALREADY_MEMBER)
         if state:
@@ -108,7 +108,7 @@ async def restore(
         async with _all_or_nothing(member):
             await member.state_dir.save_backup(state)
             await member.state_dir.save_manager_config(restore_config(options, addresses))
-            await member.start_manager().ready(max(START_TIMEOUT, member.min_timeout))
+            await member.role.start_manager().ready(max(START_TIMEOUT, member.status.min_timeout))
             # The other nodes do not know this manager. Those whose gossip keys still match
             # find it in gossip, and it sends all of them a notice.
             nodes = await member.manager_client.node_addresses()
@@ -128,7 +128,7 @@ async def _enter_as_manager(member: Member, addresses: Addresses) -> MemberInfo:
 
 async def _force_new_cluster(member: Member, options: AddressOptions) -> MemberInfo:
     """Restart the manager on its own data, as the only manager of the cluster."""
-    info = member.require_manager()
+    info = member.status.require_manager()
     given = AddressOptions(
         listen_addr="" if options.listen_addr == DEFAULT_LISTEN else options.listen_addr,
         advertise_addr=options.advertise_addr,
@@ -138,16 +138,16 @@ async def _force_new_cluster(member: Member, options: AddressOptions) -> MemberI
         info = await with_addresses(member, info, given)
     config = await member.state_dir.load_manager_config()
     key = b""
-    await member.manager_started()
+    await member.waits.for_manager()
     with contextlib.suppress(SwarmError):  # a manager that is not running may not need a key
         key = await member.manager_client.unlock_key()
     await member.state_dir.save_manager_config({**config, "force_new_cluster": True})
     await member.stop()
     try:
         await move(member, info)
-        await member.start_manager(key).ready(START_TIMEOUT)
+        await member.role.start_manager(key).ready(START_TIMEOUT)
     finally:
-        member.expect_session()
+        member.waits.expect_session()
         member.start_running()
         config = await member.state_dir.load_manager_config()
         await member.state_dir.save_manager_config({**config, "force_new_cluster": False})
@@ -156,7 +156,7 @@ async def _force_new_cluster(member: Member, options: AddressOptions) -> MemberI
 
 async def join(member: Member, options: JoinOptions) -> MemberInfo:
     """Join a cluster, in the role that the token or the certificate gives this node."""
-    async with member.changing:
+    async with member.status.changing:
         if member.info is not None:
             raise PreconditionError(ALREADY_MEMBER)
         if options.credentials is None:
@@ -188,7 +188,7 @@ async def _enter(
     identity = credentials.identity
     if identity is None:
         raise InvariantError("a new member has no certificate")
-    info = member.info = MemberInfo(
+    info = member.status.info = MemberInfo(
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,
         manager=identity.role is Role.MANAGER,
@@ -198,8 +198,8 @@ async def _enter(
     own = manager == addresses.manager
     await member.state_dir.save_managers((Peer(node_id=info.node_id if own else "", addr=manager),))
     member.check_addresses.set()
-    if info.manager and member.manager is None:
-        await member.start_manager().ready(START_TIMEOUT)
+    if info.manager and member.status.manager is None:
+        await member.role.start_manager().ready(START_TIMEOUT)
     accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     member.start_running(accepted)
     await _wait_until_accepted(member, accepted)
@@ -212,8 +212,8 @@ async def _wait_until_accepted(member: Member, accepted: asyncio.Future[None]) -
 
     Each step has its own timeout, so that a slow start is not blamed on the manager.
     """
-    accept = max(ACCEPT_TIMEOUT, member.min_timeout)
-    start = max(START_TIMEOUT, member.min_timeout)
+    accept = max(ACCEPT_TIMEOUT, member.status.min_timeout)
+    start = max(START_TIMEOUT, member.status.min_timeout)
     problem = f"the manager did not accept this node within {accept:.0f} s"
     try:
         await asyncio.wait({accepted}, timeout=accept)
@@ -221,27 +221,28 @@ async def _wait_until_accepted(member: Member, accepted: asyncio.Future[None]) -
             problem = f"this node's networks did not start within {start:.0f} s"
             await asyncio.wait({accepted}, timeout=start)
         if not accepted.done():
-            raise DeadlineError(": ".join(filter(None, (problem, member.error))))
+            raise DeadlineError(": ".join(filter(None, (problem, member.status.error))))
         accepted.result()
     finally:
         accepted.cancel()
 
 
 def _refuse_during_migration(member: Member) -> None:
-    if member.migration:
+    if member.status.migration:
         raise PreconditionError(
-            f"{member.migration}. To give up on that swarm instead, run 'swarm leave --force'"
+            f"{member.status.migration}. "
+            "To give up on that swarm instead, run 'swarm leave --force'"
         )
 
 
 @contextlib.asynccontextmanager
 async def _all_or_nothing(member: Member) -> AsyncIterator[None]:
     """Require an empty state directory, and undo the enclosed init or join if it fails."""
-    if member.membership.damage:
-        raise PreconditionError(member.membership.damage)
+    if member.status.membership.damage:
+        raise PreconditionError(member.status.membership.damage)
     await member.state_dir.require_unused()
     try:
         yield
     except BaseException:
-        await member.reset()
+        await departure.reset(member)
         raise

@@ -48,7 +48,7 @@ async def load_credentials(settings: Options, unlock_key: bytes = b"") -> Creden
     try:
         credentials = await on_disk(store.load, unlock_key or None)
     except LockedError:  # With autolock, only the running manager has the key.
-        key = await ManagerClient(settings.run_dir).unlock_key()
+        key = await ManagerClient(settings.run_dir, status=None).unlock_key()
         credentials = await on_disk(store.load, key)
     if credentials is None or credentials.cert_pem is None:
         raise PreconditionError(

@@ -167,7 +167,7 @@ class Gossiping:
         if not self._info.manager or self._info.others(self._session.managers) or _others(gossip):
             return
         with contextlib.suppress(SwarmError):
-            manager = self._parts.manager_client(self._settings.run_dir)
+            manager = self._parts.manager_client(self._settings.run_dir, status=None)
             nodes = set(await manager.node_addresses())
             nodes.discard(self._info.addresses.advertise)
             chosen = random.sample(sorted(nodes), min(len(nodes), MAX_NODE_SEEDS))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +12,7 @@ from typing import Any, Final
 import grpc.aio
 
 from agent.session.service import manager_error
+from agent.status import NodeStatus
 from swarm.api import codec
 from swarm.api.docker.swarmkit import (
     ca_pb2,
@@ -99,11 +100,11 @@ class ManagerClient:
     """A client for the manager process on this node.
 
     Its methods raise the manager's errors, or UnavailableError if the manager is not running.
-    ``problem`` returns the reason to include in that error.
+    With a ``status``, that error includes the reason.
     """
 
-    def __init__(self, run_dir: Path, problem: Callable[[], str] = str) -> None:
-        self._problem = problem
+    def __init__(self, run_dir: Path, status: NodeStatus | None) -> None:
+        self._status = status
         self._run_dir = run_dir
 
     async def unlock_key(self) -> bytes:
@@ -265,7 +266,8 @@ class ManagerClient:
             try:
                 yield channel
             except grpc.aio.AioRpcError as error:
-                if outage := explain_outage(error, self._problem()):
+                problem = self._status.manager_problem if self._status else ""
+                if outage := explain_outage(error, problem):
                     raise UnavailableError(outage) from error
                 raise manager_error(error, "of this node") from error
 

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import ipaddress
 import random
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,7 +20,7 @@ from agent.dataplane.drivers import hardened_port
 from agent.dns.service import DnsService
 from agent.engines.plugins import Plugins
 from agent.flows import FlowRecorder
-from agent.flows.state import FlowsFile
+from agent.flows.state import FlowsFile, State
 from agent.gossip import Gossip
 from agent.images.fetcher import ImageFetcher
 from agent.keeper.keeper import SocketKeeper
@@ -56,6 +56,7 @@ from agent.session.events import (
     TaskRemoved,
 )
 from agent.session.service import Session
+from agent.status import NodeStatus
 from agent.tasks.container import Observed
 from agent.tasks.devices import DeviceWatcher
 from agent.tasks.host import ImageHost
@@ -112,8 +113,7 @@ class RunningMember:
         changes: is notified after each event of the session, when a part has started or failed, and
             when ``problem`` changes.
         briefer: prepares the keeper process for stop orders.
-        address_problem: returns which of its addresses the host has lost, if any.
-        crash_problem: returns an error message if the daemon is in a crash loop.
+        status: the state of the node as a whole.
         esp_socket: holds the socket of encrypted networks between two data planes.
         accepted: on the first run after init or join, resolved once a manager has accepted this
             node and networks and gossip run. Until then every failure is final.
@@ -137,8 +137,7 @@ class RunningMember:
         install: Callable[[Credentials], Awaitable[None]],
         changes: Changes,
         briefer: KeeperBriefer,
-        address_problem: Callable[[], str] = str,
-        crash_problem: Callable[[], str] = str,
+        status: NodeStatus,
         esp_socket: KeptSocket | None = None,
         accepted: asyncio.Future[None] | None = None,
         keeper: SocketKeeper | None = None,
@@ -158,8 +157,7 @@ class RunningMember:
         self._plugins = plugins
         self._accepted = accepted
         self._changes = changes
-        self._address_problem = address_problem
-        self._crash_problem = crash_problem
+        self._status = status
         self._routes = parts.routes_label(())
         self._engine = EngineWatcher(plugins.engine, self._state_dir)
         self._devices = DeviceWatcher(settings)
@@ -278,11 +276,7 @@ class RunningMember:
         if self._is_leaving:
             return "this node is leaving the swarm"
         problem = (
-            self._address_problem()
-            or self._crash_problem()
-            or self.failure
-            or self.gossiping.error
-            or self._nat.problem
+            self._status.host_problem or self.failure or self.gossiping.error or self._nat.problem
         )
         # The data plane is the first to notice a lost address, but only the member knows whether
         # another one takes its place, and which option to change if not.
@@ -312,40 +306,63 @@ class RunningMember:
         return f"{error} {advice}" if error.endswith((".", "?")) else f"{error}. {advice}"
 
     async def run(self, *companions: Companion) -> None:
-        """Run all components until cancelled or until one fails.
+        """Start all components in order, and run them until cancelled or until one fails.
 
         Containers keep their networks afterwards.
         """
+
+        async def run_networks() -> None:
+            async with self._networks_group() as group:
+                flows_file = FlowsFile(self._settings.state_dir, self._state_dir.disk)
+                recorded = group.create_task(flows_file.load())
+                dataplane = await self._start_dataplane(group)
+                networks = await self._start_networks(group, dataplane, flows_file, recorded)
+                self._accept_requests(group, networks, dataplane)
+                try:
+                    await self._run_gossip(networks, dataplane)
+                finally:
+                    await self._release_networks()
+
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._dialer.run())
-            if self._is_joining:
-                await self._prepare_first_session()
-            group.create_task(self.session.run())
-            group.create_task(self._brief_keeper())
-            for companion in companions:
-                group.create_task(companion(self.session))
-            group.create_task(self._renewer.run())
-            group.create_task(self._engine.run(self.session.update_description))
-            group.create_task(report_long_outages(self._plugins.engine, self.session))
-            group.create_task(self._devices.run(self.session.update_description))
-            group.create_task(self._report_problems())
+            await self._start_session(group, companions)
             group.create_task(
                 supervise(self._run_tasks, self._tasks_failed, Backoff(*NETWORKS_RETRY))
             )
-            if self._info.manager:
-                group.create_task(self._notify_unseen_nodes())
-            if self._node is None:  # Notices of a restore arrive on the same port as stop orders.
-                await self._briefer.stop_listening()
-            with self._restore.listening(self.gossiping.host):
-                await self._changes.until(lambda: self._node)
+            await self._wait_for_own_node()
             try:
-                await supervise(self._run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))
+                await supervise(run_networks, self._networks_failed, Backoff(*NETWORKS_RETRY))
             finally:
                 self._networks.set_stopped()
 
+    async def _start_session(
+        self, group: asyncio.TaskGroup, companions: Sequence[Companion]
+    ) -> None:
+        """Start the session, and everything that reports through it."""
+        group.create_task(self._dialer.run())
+        if self._is_joining:
+            await self._prepare_first_session()
+        group.create_task(self.session.run())
+        group.create_task(self._brief_keeper())
+        for companion in companions:
+            group.create_task(companion(self.session))
+        group.create_task(self._renewer.run())
+        group.create_task(self._engine.run(self.session.update_description))
+        group.create_task(report_long_outages(self._plugins.engine, self.session))
+        group.create_task(self._devices.run(self.session.update_description))
+        group.create_task(self._report_problems())
+        if self._info.manager:
+            group.create_task(self._notify_unseen_nodes())
+
+    async def _wait_for_own_node(self) -> None:
+        """Wait for the managers' description of this node, unless an earlier agent saved it."""
+        if self._node is None:  # Notices of a restore arrive on the same port as stop orders.
+            await self._briefer.stop_listening()
+        with self._restore.listening(self.gossiping.host):
+            await self._changes.until(lambda: self._node)
+
     async def _notify_unseen_nodes(self) -> None:
         await self.session.active()
-        manager = self._parts.manager_client(self._settings.run_dir)
+        manager = self._parts.manager_client(self._settings.run_dir, status=None)
         await notify_unseen_nodes(manager, self._info.addresses.manager, lambda: self.credentials)
 
     async def _prepare_first_session(self) -> None:
@@ -453,18 +470,12 @@ class RunningMember:
         self._runner_failure = str(error)
         self._changes.notify()
 
-    async def _run_networks(self) -> None:
-        """Run networks and gossip. If gossip's port is in use, only gossip is retried."""
+    @contextlib.asynccontextmanager
+    async def _networks_group(self) -> AsyncIterator[asyncio.TaskGroup]:
+        """Own the components of one attempt to run the networks, and forget them afterwards."""
         try:
             async with asyncio.TaskGroup() as group:
-                networks, dataplane = await self._start_networks(group)
-                self._networks.set_running(networks)
-                loaded = self._plugins.driver_loaded
-                group.create_task(self._networks.finish_start("Docker's network driver", loaded))
-                try:
-                    await self._run_gossip(networks, dataplane)
-                finally:
-                    await self._release_networks()
+                yield group
         finally:
             self._service = self.dataplane = self._started_dataplane = self.flows = None
 
@@ -477,6 +488,7 @@ class RunningMember:
             self._networks.waiting_for("the previous data plane to stop")
 
     async def _run_gossip(self, networks: Networks, dataplane: Dataplane) -> None:
+        """Run gossip once it has keys. If its port is in use, only gossip is retried."""
         await self._changes.until(self.gossiping.keys)
         await self._briefer.stop_listening()
         await supervise(
@@ -549,11 +561,14 @@ class RunningMember:
         group.create_task(self._follow_ipsec_keys(dataplane))
         return dataplane
 
-    async def _start_networks(self, group: asyncio.TaskGroup) -> tuple[Networks, Dataplane]:
-        """Start the data plane and the networks, and wait until they are ready."""
-        flows_file = FlowsFile(self._settings.state_dir, self._state_dir.disk)
-        recorded = group.create_task(flows_file.load())
-        dataplane = await self._start_dataplane(group)
+    async def _start_networks(
+        self,
+        group: asyncio.TaskGroup,
+        dataplane: Dataplane,
+        flows_file: FlowsFile,
+        recorded: asyncio.Task[State],
+    ) -> Networks:
+        """Start the networks and the flow recorder, and wait until the saved state is loaded."""
         self._networks.waiting_for("the DNS server")
         await self._dns.ready.wait()
         # The recorder should read the old counters before the rules are written again.
@@ -581,11 +596,19 @@ class RunningMember:
         networks.local.exchange.nodes_removed(self.session.removed)
         if self._node is not None:
             service.events.node_changed(self._node)
-        group.create_task(self._plugins.connect(networks, self.session, dataplane))
-        group.create_task(self._follow_local_subnets())
         if self.session.has_all_tasks:
             service.events.assignments_complete()
-        return networks, dataplane
+        return networks
+
+    def _accept_requests(
+        self, group: asyncio.TaskGroup, networks: Networks, dataplane: Dataplane
+    ) -> None:
+        """Offer the networks to the engines, the tasks and the local API."""
+        group.create_task(self._plugins.connect(networks, self.session, dataplane))
+        group.create_task(self._follow_local_subnets())
+        self._networks.set_running(networks)
+        loaded = self._plugins.driver_loaded
+        group.create_task(self._networks.finish_start("Docker's network driver", loaded))
 
     async def _can_use_esp_in_udp(self, version: int) -> bool:
         if not self._settings.esp_in_udp:

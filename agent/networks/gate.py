@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from agent.networks.networks import Networks
+from agent.status import NodeStatus
 from agent.watched import wait_for
 from swarm.errors import UnavailableError
 
@@ -34,18 +35,12 @@ class NetworksGate:
 
     Attributes:
         current: the running instance, or None.
-        problem: returns the reason for the outage, as the end of a sentence.
-        is_starting: returns whether the networks are starting, and making progress.
+        status: says why the networks do not run, and whether their start makes progress.
     """
 
-    def __init__(
-        self,
-        problem: Callable[[], str] = lambda: "the daemon is starting",
-        is_starting: Callable[[], bool] = bool,
-    ) -> None:
+    def __init__(self, status: NodeStatus) -> None:
         self.current: Networks | None = None
-        self.problem = problem
-        self.is_starting = is_starting
+        self.status = status
         self._opened = asyncio.Event()
         self._deadline: float | None = None
 
@@ -72,7 +67,7 @@ class NetworksGate:
             self._deadline = self._deadline or now() + WAIT_SECONDS
             latest = self._deadline - WAIT_SECONDS + MAX_WAIT_SECONDS
             await wait_for(self._opened, self._deadline - now())
-            while not self._opened.is_set() and self.is_starting() and now() < latest:
+            while not self._opened.is_set() and self.status.is_starting_networks and now() < latest:
                 await wait_for(self._opened, PROGRESS_POLL)
         return self.current
 
@@ -84,5 +79,6 @@ class NetworksGate:
         """
         networks = await self.wait()
         if networks is None:
-            raise UnavailableError(f"the swarm's networks are not available: {self.problem()}")
+            reason = self.status.why_no_networks
+            raise UnavailableError(f"the swarm's networks are not available: {reason}")
         return networks

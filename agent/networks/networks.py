@@ -68,8 +68,6 @@ class Networks:
             self.reservations,
             self.expected,
         )
-        self.attach = self.connector.attach
-        self.detach_container = self.detacher.detach_container
 
     @property
     def is_stalled(self) -> bool:

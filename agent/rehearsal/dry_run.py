@@ -17,6 +17,7 @@ from agent.engines.host import EnginePhase, EngineState, HostEngine
 from agent.engines.networks import EngineNetworks
 from agent.engines.plugins import Plugins
 from agent.images.fetcher import ImageFetcher
+from agent.status import StandaloneStatus
 from agent.tasks.host import ImageHost
 from agent.tasks.image import ImageContainer
 from swarm.docker.client import Engine
@@ -69,7 +70,7 @@ class DryPlugins(Plugins):
     """Prepares the engine's copies of networks, without serving the plugin sockets."""
 
     def __init__(self, directory: Path, docker: DryDocker) -> None:
-        super().__init__(directory, directory, DryEngine(docker), str)
+        super().__init__(directory, directory, DryEngine(docker), StandaloneStatus())
         self._copies = EngineNetworks(docker, directory / "networks", self.subnets)
 
     async def provide_docker(self, assigned: NetworkAttachment) -> str:

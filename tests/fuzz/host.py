@@ -25,6 +25,7 @@ from agent.engines.host import HostEngine
 from agent.networks import Networks, NetworksGate
 from agent.ports import hostports
 from agent.runtime.spec import decode_spec, encode_spec, validate
+from agent.status import StandaloneStatus
 from fuzz.source import JSON_TEXTS, Source
 from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2
@@ -170,7 +171,7 @@ def docker_plugin(data: bytes) -> None:
             return tasks[-1]
 
         group: Any = SimpleNamespace(create_task=create_task)
-        gate = NetworksGate()
+        gate = NetworksGate(StandaloneStatus())
         gate.current = networks
         made = driver.Driver(
             gate,
@@ -211,9 +212,11 @@ def cni(data: bytes) -> None:
     request = f"{head}\0\0{body}".encode(errors="surrogatepass")
 
     async def use(networks: Networks) -> None:
-        gate = NetworksGate()
+        gate = NetworksGate(StandaloneStatus())
         with gate.open(networks):
-            answer = await _attempt(server.CniServer(Path("/nowhere"), gate).answer(request))
+            answer = await _attempt(
+                server.CniServer(Path("/nowhere"), gate, no_manager=str).answer(request)
+            )
         assert answer is None or b"internal error" not in answer, answer
 
     with (
@@ -234,7 +237,7 @@ def question(data: bytes) -> None:
         member: Any = SimpleNamespace(
             networks=lambda: networks,
             running=None,
-            manager=None,
+            status=SimpleNamespace(manager=None),
             info=None,
             engine=HostEngine(Path("/nowhere")),
         )

@@ -47,23 +47,14 @@ class CniServer:
         path: socket path.
         gate: provides the node's networks while they are running.
         no_manager: returns why no manager can allocate an address now; empty if one can.
-        no_traffic: returns why the node's networks cannot carry traffic; empty if they can.
 
     Attributes:
         refused: the containers whose last attach failed temporarily.
     """
 
-    def __init__(
-        self,
-        path: Path,
-        gate: NetworksGate,
-        *,
-        no_manager: Callable[[], str] = str,
-        no_traffic: Callable[[], str] = str,
-    ) -> None:
+    def __init__(self, path: Path, gate: NetworksGate, *, no_manager: Callable[[], str]) -> None:
         self.refused = RefusedContainers(path)
         self._no_manager = no_manager
-        self._no_traffic = no_traffic
         self._path = path
         self._gate = gate
         self._calls = asyncio.Semaphore(MAX_CALLS)
@@ -171,9 +162,9 @@ class CniServer:
         """Raise UnavailableError if a CNI ``ADD`` request would currently fail."""
         if self._gate.current is None:
             raise UnavailableError(
-                f"the swarm's networks are not available: {self._gate.problem()}"
+                f"the swarm's networks are not available: {self._gate.status.why_no_networks}"
             )
-        if problem := self._no_traffic():
+        if problem := self._gate.status.problem:
             raise ConnectivityError(f"the swarm's networks do not work on this node: {problem}")
         if problem := self._no_manager():
             raise UnavailableError(explain_no_session(problem))

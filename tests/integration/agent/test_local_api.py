@@ -26,6 +26,7 @@ from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.member.addressing import follow_host
 from agent.member.member import Member
+from agent.member.role import ManagerRole
 from agent.runtime.runtime import Runtime
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
 from swarm.api.overswarm.v1 import local_pb2, local_pb2_grpc
@@ -41,7 +42,7 @@ def _no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise HostError("the request was accepted")
 
-    monkeypatch.setattr(Member, "start_manager", refuse)
+    monkeypatch.setattr(ManagerRole, "start_manager", refuse)
     monkeypatch.setattr(Member, "start_running", refuse)
 
 
@@ -60,7 +61,7 @@ async def _serving(tmp_path: Path) -> AsyncIterator[grpc.aio.Channel]:
     api = ApiServer(
         path,
         LocalService(member, runtime, containers),
-        ManagerProxy(tmp_path / "run", member.require_manager, lambda: ""),
+        ManagerProxy(tmp_path / "run", member.status, lambda forward: forward()),
     )
     async with asyncio.timeout(20), asyncio.TaskGroup() as group:
         tasks = [group.create_task(member.run(follow_host))]

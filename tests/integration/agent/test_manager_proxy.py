@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import operator
 
 import grpc
 import grpc.aio
@@ -12,6 +13,7 @@ from support.waiting import until
 
 from agent.api.proxy import ManagerProxy
 from agent.member.manager_client import explain_outage
+from agent.status import StandaloneStatus
 from swarm.contract import MANAGER_SOCKET
 
 SERVICE, METHOD = "docker.swarmkit.v1.Control", "ListNodes"
@@ -23,7 +25,7 @@ async def test_a_manager_that_has_just_started_is_reached_at_once(tmp_path):
     async def echo(request, _):
         return request
 
-    proxy = ManagerProxy(tmp_path, lambda: None, str)
+    proxy = ManagerProxy(tmp_path, StandaloneStatus(), operator.call)
     agent = grpc.aio.server(handlers=[proxy])
     agent.add_insecure_port(f"unix:{tmp_path}/agent.sock")
     handlers = {METHOD: grpc.unary_unary_rpc_method_handler(echo)}
@@ -47,14 +49,18 @@ async def test_a_manager_that_has_just_started_is_reached_at_once(tmp_path):
 async def test_calls_wait_for_a_starting_manager_but_not_forever(tmp_path, monkeypatch):
     polls = []
 
-    def is_starting():
-        polls.append(None)
-        return True
+    class Starting:
+        why_no_manager_role = manager_problem = ""
+
+        @property
+        def is_manager_starting(self):
+            polls.append(None)
+            return True
 
     async def echo(request, _):
         return request
 
-    proxy = ManagerProxy(tmp_path, lambda: None, str, is_starting)
+    proxy = ManagerProxy(tmp_path, Starting(), operator.call)
     agent = grpc.aio.server(handlers=[proxy])
     agent.add_insecure_port(f"unix:{tmp_path}/agent.sock")
     handlers = {METHOD: grpc.unary_unary_rpc_method_handler(echo)}
@@ -81,7 +87,9 @@ async def test_calls_wait_for_a_starting_manager_but_not_forever(tmp_path, monke
 
 
 async def test_calls_and_streams_name_the_problem_of_the_manager(tmp_path):
-    proxy = ManagerProxy(tmp_path, lambda: None, lambda: "the disk is full")
+    proxy = ManagerProxy(
+        tmp_path, StandaloneStatus(manager_problem="the disk is full"), operator.call
+    )
     agent = grpc.aio.server(handlers=[proxy])
     agent.add_insecure_port(f"unix:{tmp_path}/agent.sock")
     await agent.start()
@@ -103,7 +111,7 @@ async def test_a_call_never_gets_a_channel_that_another_has_closed(tmp_path):
             await channel.unary_unary(f"/{SERVICE}/{METHOD}")(b"")
         assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
 
-    proxy = ManagerProxy(tmp_path, lambda: None, str)
+    proxy = ManagerProxy(tmp_path, StandaloneStatus(), operator.call)
     first = await proxy._connect()
     await fail(first)
     close = first.close
@@ -144,7 +152,7 @@ async def test_replaced_channels_stop_connecting_without_a_garbage_collection(
 
     (tmp_path / MANAGER_SOCKET).parent.mkdir(exist_ok=True)
     manager = await asyncio.start_unix_server(hang_up, tmp_path / MANAGER_SOCKET)
-    proxy = ManagerProxy(tmp_path, lambda: None, str)
+    proxy = ManagerProxy(tmp_path, StandaloneStatus(), operator.call)
     agent = grpc.aio.server(handlers=[proxy])
     agent.add_insecure_port(f"unix:{tmp_path}/agent.sock")
     await agent.start()

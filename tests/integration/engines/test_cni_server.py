@@ -19,6 +19,7 @@ from agent.engines.cni.requests import MAX_REQUEST
 from agent.engines.cni.server import CniServer
 from agent.networks import Networks, NetworksGate, gate
 from agent.ports import hostports
+from agent.status import StandaloneStatus
 from swarm.errors import DeadlineError
 
 NETNS = "/run/netns/one"
@@ -32,15 +33,15 @@ async def running(
     monkeypatch.setattr(hostports, "_enable_loopback", lambda *_: None)
     world, path = SampleNode(tmp_path), tmp_path / "cni.sock"
     async with world.start() as networks:
-        opened = NetworksGate()
+        opened = NetworksGate(StandaloneStatus())
         with opened.open(networks):
             async with serving(path, opened):
                 yield world, networks, path
 
 
 @contextlib.asynccontextmanager
-async def serving(path: Path, networks: NetworksGate, **problems: Any) -> AsyncIterator[None]:
-    task = asyncio.ensure_future(CniServer(path, networks, **problems).run())
+async def serving(path: Path, networks: NetworksGate, no_manager: str = "") -> AsyncIterator[None]:
+    task = asyncio.ensure_future(CniServer(path, networks, no_manager=lambda: no_manager).run())
     await until(lambda: path.exists() and stat.S_IMODE(path.stat().st_mode) == 0o600)
     yield
     task.cancel()
@@ -148,7 +149,7 @@ async def test_without_networks_only_releases_succeed(
 ) -> None:
     monkeypatch.setattr(gate, "WAIT_SECONDS", 0)
     path = tmp_path / "cni.sock"
-    async with serving(path, NetworksGate(lambda: "the swarm is locked")):
+    async with serving(path, NetworksGate(StandaloneStatus(why_no_networks="the swarm is locked"))):
         answers = {name: await call(path, name) for name in ("ADD", "CHECK", "STATUS", "DEL", "GC")}
     assert [answer.get("code") for answer in answers.values()] == [11, 11, 50, None, None]
     assert answers["STATUS"]["msg"].endswith("the swarm is locked")
@@ -157,9 +158,11 @@ async def test_without_networks_only_releases_succeed(
 @pytest.mark.parametrize(("problem", "code"), [("no_manager", 50), ("no_traffic", 51)])
 async def test_status_fails_while_add_cannot_work(running: Any, problem: str, code: int) -> None:
     _, networks, path = running
-    opened, path = NetworksGate(), path.with_name("other.sock")
+    reasons = {"no_manager": "", "no_traffic": "", problem: "the reason"}
+    opened = NetworksGate(StandaloneStatus(problem=reasons["no_traffic"]))
+    path = path.with_name("other.sock")
     with opened.open(networks):
-        async with serving(path, opened, **{problem: lambda: "the reason"}):
+        async with serving(path, opened, reasons["no_manager"]):
             answer = await call(path, "STATUS", cniVersion="1.1.0")
     assert answer["code"] == code
     assert answer["msg"].endswith("the reason")

@@ -311,7 +311,7 @@ async def test_a_demotion_copies_the_only_copy_first(group, monkeypatch, leads):
 @pytest.mark.long
 async def test_a_manager_that_leaves_copies_the_only_copy_first(group, monkeypatch):
     first, second, reference = await sole_holder(group, monkeypatch)
-    client = ManagerClient(first.run_dir, lambda: "")
+    client = ManagerClient(first.run_dir, status=None)
     node_id = node_of(first, first).id
     with monkeypatch.context() as patch:
         patch.setattr(BlobDirectory, "require_space", refuse_space)

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from aiohttp import web
-from support.samples.networks import SampleNode
+from support.samples.networks import SampleNode, current_networks
 from support.waiting import until
 
 from agent.config import Options
@@ -24,9 +24,9 @@ from agent.engines.host import HostEngine
 from agent.engines.plugins import Plugins
 from agent.lifecycle.supervision import first_of
 from agent.linux.init_process import InitProcess
-from agent.networks.current import CurrentNetworks
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
+from agent.status import StandaloneStatus
 from agent.tasks.container import ContainerLostError, LogOptions, TaskContainer
 from agent.tasks.holdup import HoldupWatch
 from agent.tasks.host import ImageHost
@@ -224,8 +224,8 @@ async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
             settings=Options(run_dir=tmp_path, state_dir=tmp_path, hostname="w1"),
             node_id="n1",
             session=SimpleNamespace(heartbeat_period=5.0, phase=SessionPhase.ACTIVE),
-            networks=CurrentNetworks(networks),
-            plugins=Plugins(tmp_path, tmp_path, engine, str),
+            networks=current_networks(networks),
+            plugins=Plugins(tmp_path, tmp_path, engine, StandaloneStatus()),
             engine=engine,
             images=None,
         )
@@ -667,7 +667,7 @@ async def test_a_task_is_held_up_if_its_engine_misses_the_end_of_its_process(
     monkeypatch.setattr("agent.tasks.holdup.NOTICE_SECONDS", 0.001)
     await images.engine.up()
     guard = OutageGuard(images, task())
-    watch = HoldupWatch(images.engine, str)
+    watch = HoldupWatch(images.engine, StandaloneStatus())
     first, restarted = [
         await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE) for _ in range(2)
     ]

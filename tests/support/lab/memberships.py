@@ -15,7 +15,7 @@ import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 
-from agent.member.member import FIRST_SESSION_TIMEOUT
+from agent.member.waits import FIRST_SESSION_TIMEOUT
 from support.lab.cluster import Cluster
 from support.lab.majority import await_lock, await_managers
 from support.lab.nodes import await_active

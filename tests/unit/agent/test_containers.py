@@ -94,7 +94,7 @@ async def test_networks_are_attached_as_requested_when_the_container_starts() ->
     member = SimpleNamespace(
         networks=lambda: networks,
         started_networks=started,
-        current_networks=networks,
+        status=SimpleNamespace(current_networks=networks),
     )
     containers = Containers(runtime, member)  # type: ignore[arg-type]
     request = AttachRequest(

@@ -16,7 +16,7 @@ from agent.dataplane.kernel.conntrack_usage import Usage
 from agent.dataplane.model import DataplaneStats
 from agent.gossip import LOCAL, Gossip, GossipConfig, GossipKey
 from agent.member.manager_client import ClusterStatus
-from agent.member.member import Lifecycle
+from agent.member.status import Lifecycle
 from agent.metrics import Metrics
 from agent.session.events import SessionPhase
 from swarm.errors import HostError
@@ -72,9 +72,8 @@ def member_with(gossip: Gossip | None) -> Any:
     )
     here = Lifecycle.INACTIVE if gossip is None else Lifecycle.ACTIVE
     return SimpleNamespace(
-        manager=None,
         cluster_status=cluster_status,
-        lifecycle=here,
+        status=SimpleNamespace(manager=None, lifecycle=here),
         running=None if gossip is None else running,
     )
 

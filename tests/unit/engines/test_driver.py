@@ -22,6 +22,7 @@ from agent.engines.gateways import GatewayAddresses, GatewayBridge, read_bridge
 from agent.engines.host import EnginePhase, EngineState, HostEngine
 from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.networks.unconfirmed import CATCH_UP
+from agent.status import StandaloneStatus
 from agent.tasks.endpoints import task_endpoints
 from swarm.docker.client import EngineError
 from swarm.errors import (
@@ -111,7 +112,7 @@ async def engine(
     async def data_root() -> str:
         return "/nowhere"
 
-    gate = NetworksGate()
+    gate = NetworksGate(StandaloneStatus())
     async with world.start() as networks, asyncio.TaskGroup() as group:
         with gate.open(networks):
             yield Dockerd(
@@ -265,7 +266,7 @@ async def test_without_networks_releases_succeed_and_requests_share_one_wait(
 ) -> None:
     async with engine(world) as dockerd:
         await dockerd.run()
-    gate = NetworksGate(lambda: "the swarm is locked")
+    gate = NetworksGate(StandaloneStatus(why_no_networks="the swarm is locked"))
     driver = Driver(
         gate,
         joining=None,

@@ -23,15 +23,17 @@ from agent.dataplane.host.underlay import missing_address
 from agent.dataplane.model import DataplaneSettings
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
-from agent.member import admission, follow
+from agent.member import admission, departure, follow, waits
 from agent.member import member as module
 from agent.member.address import Addresses, HostAddress
 from agent.member.addressing import follow_host
-from agent.member.member import Lifecycle, Member
+from agent.member.member import Member
 from agent.member.parts import MemberParts
 from agent.member.running import RunningMember
 from agent.member.state import MemberInfo, StateDirectory
+from agent.member.status import Lifecycle
 from agent.session.events import SessionPhase
+from agent.status import StandaloneStatus
 from agent.watched import Changes, Watched
 from swarm.contract import MANAGER_ROLE_FILE
 from swarm.errors import DeadlineError, HostError, UnavailableError
@@ -141,9 +143,9 @@ async def restarted(tmp_path: Path, *, manager: bool, role: Role | None) -> Asyn
 
 async def test_restart_continues_in_the_cluster(tmp_path: Path) -> None:
     async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
-        await until(lambda: member.lifecycle is Lifecycle.ACTIVE)
+        await until(lambda: member.status.lifecycle is Lifecycle.ACTIVE)
         assert member.info == INFO
-        assert member.manager is None
+        assert member.status.manager is None
 
 
 async def test_interrupted_promotion_is_completed_at_the_next_start(tmp_path: Path) -> None:
@@ -151,7 +153,7 @@ async def test_interrupted_promotion_is_completed_at_the_next_start(tmp_path: Pa
         await until(lambda: member.running is not None)
         assert member.info is not None
         assert member.info.manager
-        assert member.manager is not None
+        assert member.status.manager is not None
     config = json.loads((tmp_path / "state" / "manager.json").read_text())
     assert (config["mode"], config["join_addrs"]) == ("join", ["192.0.2.9:2377"])
 
@@ -160,7 +162,7 @@ async def test_interrupted_demotion_is_completed_at_the_next_start(tmp_path: Pat
     async with restarted(tmp_path, manager=True, role=Role.WORKER) as member:
         await until(lambda: member.running is not None)
         assert member.info == INFO
-        assert member.manager is None
+        assert member.status.manager is None
     assert not (tmp_path / "state" / "raft").exists()
 
 
@@ -170,7 +172,7 @@ async def test_renewed_certificate_of_another_role_changes_the_role(tmp_path: Pa
         for role in (Role.MANAGER, Role.WORKER):
             renewed = credentials(role)
             await member.running.install(renewed)  # type: ignore[union-attr]
-            assert (member.manager is not None) is (role is Role.MANAGER)
+            assert (member.status.manager is not None) is (role is Role.MANAGER)
             assert (tmp_path / "run" / MANAGER_ROLE_FILE).exists() is (role is Role.MANAGER)
             assert KeyStore(tmp_path / "state" / "certificates").load() == renewed
 
@@ -182,10 +184,10 @@ async def test_member_is_restarted_after_a_failure(
     monkeypatch.setattr(module, "RETRY_BASE", 0.05)
     monkeypatch.setattr(FakeRunningMember, "failures", ["port 4789 is taken"])
     async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
-        await until(lambda: member.lifecycle is Lifecycle.ERROR)
-        assert member.error == "port 4789 is taken"
-        await until(lambda: member.lifecycle is Lifecycle.ACTIVE)
-        assert member.error == ""
+        await until(lambda: member.status.lifecycle is Lifecycle.ERROR)
+        assert member.status.error == "port 4789 is taken"
+        await until(lambda: member.status.lifecycle is Lifecycle.ACTIVE)
+        assert member.status.error == ""
 
 
 async def test_a_new_container_waits_for_the_networks_of_a_starting_node(tmp_path: Path) -> None:
@@ -201,9 +203,9 @@ async def test_a_new_container_waits_for_the_networks_of_a_starting_node(tmp_pat
 async def test_lists_wait_only_for_networks_of_an_earlier_run(tmp_path: Path) -> None:
     async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
         await until(lambda: member.running is not None)
-        await member.wait_for_restore()
+        await member.waits.for_restore()
         (tmp_path / "run" / "netns").mkdir()
-        waiting = asyncio.create_task(member.wait_for_restore())
+        waiting = asyncio.create_task(member.waits.for_restore())
         await asyncio.sleep(0)
         assert not waiting.done()
         member.running.networks = SimpleNamespace()
@@ -236,14 +238,14 @@ async def test_a_caller_that_gives_up_leaves_no_half_member(tmp_path, monkeypatc
 
     async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
         running = await until(lambda: member.running)
-        monkeypatch.setattr(member._plugins if step == "withdraw" else running, step, slow_step)
+        monkeypatch.setattr(member.plugins if step == "withdraw" else running, step, slow_step)
         monkeypatch.setattr(FakeRunningMember, "leave", lambda _: asyncio.sleep(0), raising=False)
-        leaving = asyncio.create_task(member.leave())
+        leaving = asyncio.create_task(departure.leave(member))
         await begun.wait()
         leaving.cancel()
         may_end.set()
         await asyncio.wait({leaving})
-        await until(lambda: member.lifecycle is Lifecycle.INACTIVE)
+        await until(lambda: member.status.lifecycle is Lifecycle.INACTIVE)
         assert await StateDirectory(tmp_path / "state").load() is None
 
 
@@ -252,10 +254,10 @@ async def test_a_manager_that_ends_before_it_answers_has_left_if_it_was_removed(
     tmp_path, monkeypatch, is_removed
 ):
     async def leave(_):
-        asyncio.get_running_loop().call_soon(member.manager.removed.set, is_removed)
+        asyncio.get_running_loop().call_soon(member.status.manager.removed.set, is_removed)
         raise UnavailableError("the manager of this node is not running")
 
-    monkeypatch.setattr(module, "EXIT_TIMEOUT", 10 if is_removed else 0)
+    monkeypatch.setattr(departure, "EXIT_TIMEOUT", 10 if is_removed else 0)
     monkeypatch.setattr(FakeRunningMember, "leave", lambda _: asyncio.sleep(0), raising=False)
     async with restarted(tmp_path, manager=True, role=Role.MANAGER) as member:
         await until(lambda: member.running is not None)
@@ -263,7 +265,7 @@ async def test_a_manager_that_ends_before_it_answers_has_left_if_it_was_removed(
             check_leave=lambda *_, **__: asyncio.sleep(0), leave=leave
         )
         with contextlib.nullcontext() if is_removed else pytest.raises(UnavailableError):
-            await member.leave()
+            await departure.leave(member)
         assert (member.info is None) is is_removed
 
 
@@ -271,26 +273,32 @@ async def test_only_dockers_state_stays_active_without_a_session(tmp_path):
     async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
         running = await until(lambda: member.running)
         running.session.phase = None
-        assert member.local_node_state is Lifecycle.PENDING
+        assert member.status.local_node_state is Lifecycle.PENDING
         running.sessions = 1
-        assert (member.lifecycle, member.local_node_state) == (Lifecycle.PENDING, Lifecycle.ACTIVE)
+        assert (member.status.lifecycle, member.status.local_node_state) == (
+            Lifecycle.PENDING,
+            Lifecycle.ACTIVE,
+        )
         await member.stop()
-        assert (member.lifecycle, member.local_node_state) == (Lifecycle.PENDING, Lifecycle.ACTIVE)
-        await member.reset()
-        member.info = INFO
-        assert member.local_node_state is Lifecycle.PENDING
+        assert (member.status.lifecycle, member.status.local_node_state) == (
+            Lifecycle.PENDING,
+            Lifecycle.ACTIVE,
+        )
+        await departure.reset(member)
+        member.status.info = INFO
+        assert member.status.local_node_state is Lifecycle.PENDING
 
 
 async def test_clients_wait_for_the_first_session_but_not_forever(tmp_path, monkeypatch):
     async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
         running = await until(lambda: member.running)
         running.session.phase = None
-        waiting = asyncio.create_task(member.wait_for_start())
+        waiting = asyncio.create_task(member.waits.for_start())
         await asyncio.sleep(0)
 
-        monkeypatch.setattr(module, "FIRST_SESSION_TIMEOUT", 0.01)
-        member.expect_session()
-        await member.wait_for_start()
+        monkeypatch.setattr(waits, "FIRST_SESSION_TIMEOUT", 0.01)
+        member.waits.expect_session()
+        await member.waits.for_start()
         assert not waiting.done()
 
         running.sessions = 1
@@ -301,18 +309,18 @@ async def test_clients_wait_for_the_first_session_but_not_forever(tmp_path, monk
 async def test_leaving_forgets_the_names_of_failed_networks(tmp_path):
     async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
         member._dns.names.set_network("n1", "blue")
-        await member.reset()
+        await departure.reset(member)
         assert not member._dns.names._networks
 
 
 async def test_lost_certificates_are_reported(tmp_path: Path) -> None:
     async with restarted(tmp_path, manager=False, role=None) as member:
-        await until(lambda: member.lifecycle is Lifecycle.ERROR)
-        assert "leave the swarm with --force and join again" in member.error
+        await until(lambda: member.status.lifecycle is Lifecycle.ERROR)
+        assert "leave the swarm with --force and join again" in member.status.error
 
 
 async def test_only_the_member_reports_a_lost_address(tmp_path: Path) -> None:
-    reason = ""
+    status = StandaloneStatus()
     running = RunningMember(
         Options(state_dir=tmp_path / "state", run_dir=tmp_path / "run", hostname="h1"),
         INFO,
@@ -324,7 +332,7 @@ async def test_only_the_member_reports_a_lost_address(tmp_path: Path) -> None:
         install=None,
         changes=Changes(),
         briefer=None,
-        address_problem=lambda: reason,
+        status=status,
         parts=MemberParts(routes_label=str),
     )
     settings = DataplaneSettings(vtep=ipaddress.ip_address("192.0.2.1"), run_dir=tmp_path / "run")
@@ -333,5 +341,5 @@ async def test_only_the_member_reports_a_lost_address(tmp_path: Path) -> None:
     assert running.problem == "eth0 is down"
     running.dataplane._set_problem(missing_address(settings))
     assert running.problem == ""
-    reason = "192.0.2.1 is gone"
-    assert running.problem == reason
+    status.host_problem = "192.0.2.1 is gone"
+    assert running.problem == status.host_problem

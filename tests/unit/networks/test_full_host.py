@@ -12,6 +12,7 @@ from support.samples.networks import FakeGossip, network, service_request
 from agent.networks import NetworksGate, Stage
 from agent.networks.expected import TaskEndpoint
 from agent.networks.gate import MAX_WAIT_SECONDS, WAIT_SECONDS
+from agent.status import StandaloneStatus
 from swarm.model import NetworkAttachment
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
@@ -87,5 +88,7 @@ async def test_indexes_and_announcements_equal_a_full_computation(world, seed):
 async def test_a_container_waits_for_as_long_as_the_start_makes_progress(progress, wait):
     now = asyncio.get_running_loop().time
     began = now()
-    assert await NetworksGate(is_starting=lambda: now() < began + progress).wait() is None
+    status = StandaloneStatus(is_starting_networks=True)
+    asyncio.get_running_loop().call_later(progress, setattr, status, "is_starting_networks", False)
+    assert await NetworksGate(status).wait() is None
     assert now() - began == pytest.approx(wait, abs=1.5)

@@ -23,6 +23,7 @@ from agent.networks import Attachment, AttachRequest, ServiceConfig, Stage
 from agent.ports.allowlist_filter import ClientFilter
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State
 from agent.session.events import SessionPhase
+from agent.status import StandaloneStatus
 from agent.tasks import stop_signal
 from agent.tasks.container import ContainerLostError, Observed
 from agent.tasks.host import ImageHost
@@ -286,7 +287,7 @@ class RunnerRig:
             node_id="n1",
             session=self.session,
             networks=current_networks(self.networks),
-            plugins=Plugins(nowhere, nowhere, engine, str),
+            plugins=Plugins(nowhere, nowhere, engine, StandaloneStatus()),
             engine=engine,
             images=None,
         )
