@@ -192,7 +192,7 @@ class _Rehearsal:
             self._findings.refuse(subject, error, advice, is_error=runs_here)
 
     async def _prepare_container(self, task: Task, *, connect: bool) -> None:
-        """Take the steps of :class:`agent.tasks.task.ServiceTask` for a task with an image."""
+        """Take the steps of :mod:`agent.tasks.lifecycle` for a task with an image."""
         container = DryContainer(self._host, task, self._namespaces)
         await container.fetch()
         await container.create()

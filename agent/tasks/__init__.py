@@ -1,13 +1,14 @@
 """Runs the service tasks assigned to this node.
 
-A manager assigns tasks to the node. :class:`TaskRunner` starts a
-:class:`~agent.tasks.task.ServiceTask` for each, which runs the task's command or image as a
+A manager assigns tasks to the node. :class:`TaskRunner` keeps a
+:class:`~agent.tasks.task.ServiceTask` for each, and runs the task's command or image as a
 container on the task's networks and reports its states::
 
     ACCEPTED -> PREPARING -> READY -> STARTING -> RUNNING -> COMPLETE | FAILED | SHUTDOWN
         `----------`----> REJECTED
 
-Start with ``task``, which implements this lifecycle.
+Start with ``lifecycle``. Its steps are in ``starting``, ``resuming``, ``serving``, ``stopping`` and
+``guards``, and ``task`` holds the state that they share.
 
 - ``runner``: keeps one ``ServiceTask`` for each assigned task.
 - ``phase``: the phases of the lifecycle, and the transitions between them.

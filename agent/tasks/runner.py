@@ -13,6 +13,7 @@ from agent.lifecycle.supervision import first_of
 from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
+from agent.tasks import lifecycle
 from agent.tasks.container import Command, Observed, ResumeAgainError, TaskContainer
 from agent.tasks.exec import serve_commands
 from agent.tasks.host import ImageHost
@@ -24,6 +25,7 @@ from agent.tasks.secrets import remove_others
 from agent.tasks.spec import workload_id
 from agent.tasks.start_limiter import StartLimiter
 from agent.tasks.stop_signal import StopSignal
+from agent.tasks.stopping import delete, stop_for_leave
 from agent.tasks.task import ServiceTask
 from agent.tasks.timing import TaskTiming
 from agent.watched import Changes
@@ -132,7 +134,7 @@ class TaskRunner:
         async def stop(known: ServiceTask) -> None:
             self._stopping.append(known)
             try:
-                await known.stop_for_leave()
+                await stop_for_leave(known)
             finally:
                 self._stopping.remove(known)
 
@@ -156,7 +158,7 @@ class TaskRunner:
             task_ids = {}
             for task, has_image in await self._existing_tasks():
                 known = self._service_task(task, has_image=has_image)
-                task_ids[group.create_task(known.delete())] = task.id
+                task_ids[group.create_task(delete(known))] = task.id
             pending = set(task_ids)
             while pending:
                 done, pending = await asyncio.wait(
@@ -219,7 +221,7 @@ class TaskRunner:
         known = self._tasks[task_id]
         await self._session.changes.until(lambda: not self._stands_in(known.task))
         with contextlib.suppress(ResumeAgainError):
-            await known.run()
+            await lifecycle.run(known)
         del self._tasks[task_id]
         self._may_have_strays = True
         if task := self._session.task(task_id):  # The task is still assigned to this node.

@@ -10,6 +10,9 @@ from swarm.settings.stop_grace import STOP_GRACE
 PATIENCE: Final = 20.0
 """Seconds for which a known holdup of the engine may delay a task's replacement."""
 
+STALL_POLL: Final = 1.0
+"""Seconds between an unconnected task's checks of whether the networks have stalled."""
+
 MISSED_EXIT_SECONDS: Final = 60.0
 """Seconds after which the code of an exit that the engine has missed counts as lost."""
 

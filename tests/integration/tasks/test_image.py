@@ -27,6 +27,7 @@ from agent.linux.init_process import InitProcess
 from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
 from agent.status import StandaloneStatus
+from agent.tasks import lifecycle
 from agent.tasks.container import ContainerLostError, LogOptions, TaskContainer
 from agent.tasks.holdup import HoldupWatch
 from agent.tasks.host import ImageHost
@@ -376,10 +377,11 @@ async def running(images: ImageHost) -> AsyncIterator[tuple[ServiceTask, list[Ta
         session=SimpleNamespace(report=lambda _, status: reports.append(status)),
         networks=images.networks,
         container=ImageContainer(images, task()),
+        others=tuple,
         timing=TaskTiming(retry=0.01),
     )
     async with asyncio.TaskGroup() as group:
-        run = group.create_task(service_task.run())
+        run = group.create_task(lifecycle.run(service_task))
         await until(lambda: reports and reports[-1].state is TaskState.RUNNING)
         reports.clear()
         yield service_task, reports
@@ -456,10 +458,14 @@ async def test_a_task_waits_for_an_engine_that_starts_after_the_daemon(
         session=SimpleNamespace(report=lambda _, status: states.append(status.state)),
         networks=host.networks,
         container=ImageContainer(host, task()),
+        others=tuple,
         timing=TaskTiming(),
     )
     async with asyncio.TaskGroup() as group:
-        runs = [group.create_task(host.engine.run()), group.create_task(service_task.run())]
+        runs = [
+            group.create_task(host.engine.run()),
+            group.create_task(lifecycle.run(service_task)),
+        ]
         await until(lambda: TaskState.PREPARING in states)
         with pytest.raises(TimeoutError):
             await until(lambda: states[-1] > TaskState.PREPARING, seconds=0.1)
@@ -536,10 +542,11 @@ async def test_a_task_gets_one_stop_signal_without_its_engine(images, monkeypatc
         session=SimpleNamespace(report=lambda _, status: reports.append(status)),
         networks=images.networks,
         container=ImageContainer(images, task()),
+        others=tuple,
         timing=TaskTiming(),
         stop_signal=StopSignal(time.monotonic() - 60 if was_sent else None, records.append),
     )
-    await first_of(service_task.run(), until(lambda: reports))
+    await first_of(lifecycle.run(service_task), until(lambda: reports))
     assert await process.wait() == -(signal.SIGKILL if was_sent else signal.SIGTERM)
     assert len(records) == (0 if was_sent else 1)
 
@@ -591,9 +598,10 @@ async def test_an_interrupted_start_names_its_cause(
         session=SimpleNamespace(report=lambda _, status: reports.append(status)),
         networks=images.networks,
         container=ImageContainer(images, task()),
+        others=tuple,
         timing=TaskTiming(),
     )
-    await first_of(service_task.run(), until(lambda: reports))
+    await first_of(lifecycle.run(service_task), until(lambda: reports))
     assert reports[0].state is TaskState.FAILED
     assert expected in reports[0].err
 
@@ -608,11 +616,13 @@ async def test_the_engines_warnings_stay_in_the_status_until_the_task_fails(engi
             session=SimpleNamespace(report=lambda _, status: reports.append(status)),
             networks=images.networks,
             container=ImageContainer(images, task()),
+            others=tuple,
             timing=TaskTiming(),
         )
         count = len(reports)
         await first_of(
-            service_task.run(), until(lambda: reports[count:] and reports[-1].state is state)
+            lifecycle.run(service_task),
+            until(lambda: reports[count:] and reports[-1].state is state),
         )
         return reports[-1].message
 
@@ -723,9 +733,10 @@ async def test_the_exit_code_that_a_keeper_could_not_see_is_reported(
         session=SimpleNamespace(report=lambda _, status: reports.append(status)),
         networks=images.networks,
         container=ImageContainer(images, task()),
+        others=tuple,
         timing=TaskTiming(),
     )
-    await first_of(service_task.run(), until(lambda: not service_task.is_stray))
+    await first_of(lifecycle.run(service_task), until(lambda: not service_task.is_stray))
     assert [report.state for report in reports] == states
 
 

@@ -955,7 +955,7 @@ async def test_the_only_backend_waits_for_connections_only_on_request(
 async def test_the_stop_grace_period_does_not_prolong_draining(
     world: RunnerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agent.tasks.task.stop_grace_of", lambda *_: 3600.0)
+    monkeypatch.setattr("agent.tasks.stopping.stop_grace_of", lambda *_: 3600.0)
     world.networks.busy = 1 << 30
     async with world.start():
         world.assign(task())
