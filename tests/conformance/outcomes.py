@@ -55,12 +55,12 @@ def objection(step: Step, output: Sequence[str], losses: Collection[str]) -> str
 
 
 def first_column(text: str) -> list[str]:
-    """Return the first cells of all tables in some Markdown, without headers and link targets."""
+    """Return the first cells of all Markdown tables, without headers, link targets or comments."""
     cells = re.findall(r"^\| (.+?) \|.*\n(?!\|---)", f"{text}\n", re.MULTILINE)
-    return [re.sub(r"\[(.*?)\]\(.*?\)", r"\1", cell) for cell in cells]
+    return [re.sub(r"\[(.*?)\]\(.*?\)|<!--.*?-->", r"\1", cell) for cell in cells]
 
 
-def documented(heading: str) -> list[str]:
-    """Return the topics in a subsection of the page of differences."""
-    _, section = DIFFERENCES.read_text().split(f"\n### {heading}\n")
-    return first_column(section.partition("\n#")[0])
+def documented(suite: str) -> set[str]:
+    """Return the differences whose rows name a suite, as in ``<!-- tests: histories -->``."""
+    rows = re.findall(r"(?m)^\| (.+?)<!-- tests: (.+?) -->", DIFFERENCES.read_text())
+    return {topic for topic, suites in rows if suite in suites.split()}

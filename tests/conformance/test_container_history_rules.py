@@ -228,7 +228,7 @@ def test_each_rule_has_an_example_and_a_row_in_the_manual():
     for step, docker, status in STATUS_EXAMPLES:
         shown |= verdict_on(Result(status), docker, step).rules
     assert shown == {rule.name for rule in (*RULES, *STATUS_RULES)}
-    assert shown == set(outcomes.documented("Results of commands for containers"))
+    assert shown == outcomes.documented("container-histories")
 
 
 def test_the_seeds_draw_every_action_on_both_hosts_and_sockets():

@@ -214,10 +214,11 @@ def test_a_claimed_field_is_set_and_has_its_own_evidence(scenario):
 
 
 def test_the_differences_are_exactly_the_documented_ones():
-    topics = {
-        *outcomes.documented("Missing and stricter settings"),
-        *outcomes.documented("Commands and the API"),
-    }
     steps = [step for step in STEPS if step.topic]
     assert not [step.command for step in steps if step.docker == step.overswarm]
-    assert {step.topic for step in steps} == topics
+    assert {step.topic for step in steps} == outcomes.documented("scenarios")
+
+
+def test_no_difference_has_two_rows():
+    counts = Counter(outcomes.first_column(outcomes.DIFFERENCES.read_text()))
+    assert [topic for topic, count in counts.items() if count > 1] == []

@@ -269,7 +269,7 @@ def test_a_result_that_only_looks_better_needs_a_rule(history, ours, docker):
 
 
 EXAMPLES = {
-    "A repeated update is rolled back": (
+    "An update that changes nothing": (
         then(then(SOUND, Action.UNCHANGED), Action.ROLLBACK),
         seen([0, 0], "rollback_completed", version=0, names_difference=True),
         seen([1, 1], "rollback_completed"),
@@ -302,7 +302,7 @@ def test_a_rule_accepts_its_difference_but_not_the_reverse(rule):
 
 
 def test_the_rules_are_exactly_the_documented_ones():
-    assert [rule.name for rule in RULES] == outcomes.documented("Results of updates")
+    assert sorted(rule.name for rule in RULES) == sorted(outcomes.documented("histories"))
 
 
 DOWN, HALF, UP = paused([]), paused([0], message=ONE_OLD), KEPT

@@ -96,7 +96,7 @@ def test_a_listed_gain_must_be_kept():
 
 def test_the_losses_are_exactly_the_documented_ones():
     worse = [step for step in STEPS if outcomes.worse_lines(step.overswarm, step.docker)]
-    losses = set(outcomes.documented("Worse outcomes of failures"))
+    losses = outcomes.documented("worse-outcomes")
     assert {step.topic for step in worse} == losses
     assert worse == [step for step in STEPS if step.topic in losses]
 
@@ -104,7 +104,7 @@ def test_the_losses_are_exactly_the_documented_ones():
 def test_the_other_differences_are_documented():
     topics = {step.topic for step in STEPS if step.topic}
     assert topics <= set(outcomes.first_column(outcomes.DIFFERENCES.read_text()))
-    assert topics >= set(outcomes.documented("Better outcomes of failures"))
+    assert topics >= outcomes.documented("better-outcomes")
     assert not [step.command for step in STEPS if step.topic and step.overswarm == step.docker]
 
 

@@ -69,7 +69,7 @@ def test_traefik_is_seen_to_use_a_dead_node_of_release_0_5(tmp_path):
 
 
 def objections(results):
-    losses = outcomes.documented("Worse outcomes of failures")
+    losses = outcomes.documented("worse-outcomes")
     return [
         f"{objection}\n{step.difference(output)}"
         for step, output in results

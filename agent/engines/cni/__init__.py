@@ -25,7 +25,7 @@ non-default run directory. The CNI commands:
 - ``GC`` detaches containers whose namespace is gone. It ignores ``cni.dev/valid-attachments``,
   because several runtimes may share a network.
 
-The user guide is ``docs/networking/containers.md``.
+The user guide is ``docs/reference/engines.md``.
 
 Source: the CNI specification 1.1; netavark ``src/network/plugin.rs`` and ``types.rs``.
 """

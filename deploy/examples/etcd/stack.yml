@@ -1,4 +1,4 @@
-# An etcd cluster of three members on three nodes. docs/services/volumes.md explains it.
+# An etcd cluster of three members on three nodes. docs/services/databases.md explains it.
 #
 #     docker stack deploy -c stack.yml kv
 #

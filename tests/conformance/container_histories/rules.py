@@ -145,9 +145,7 @@ RULES = (
         {"name", "reverse", "reach", "published"},
         _keeps_what_docker_loses,
     ),
-    Rule(
-        "A worker inspects an overlay that it does not use", {"inspected"}, _inspects_unused_network
-    ),
+    Rule("Network names on workers", {"inspected"}, _inspects_unused_network),
     Rule(
         "A container has not yet run on an overlay",
         {"DNSNames", "NetworkID"},

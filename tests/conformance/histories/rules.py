@@ -48,7 +48,7 @@ def _undoes_last_real_change(case: Comparison) -> bool:
 
 
 RULES = (
-    Rule("A repeated update is rolled back", {"version", "serving"}, _undoes_last_real_change),
+    Rule("An update that changes nothing", {"version", "serving"}, _undoes_last_real_change),
     Rule("No node suits a global service", {"state", "command"}, _completes_without_task),
     Rule("A change itself replaces no task", {"state"}, _completes_without_replacing),
     Rule("A service changes while its update lacks a node", {"state", "command"}, _keeps_waiting),
