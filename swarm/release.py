@@ -1,10 +1,11 @@
-"""Release compatibility: each release works with the ones directly before and after it.
+"""The version of this release, and the check that managers apply to the versions of other nodes.
 
-This allows a cluster to be upgraded one node at a time, from each minor release to the next.
-Managers and nodes check versions when they connect. Docker engines are exempt.
+``docs/operations/upgrade.md#which-releases-work-together`` states the rule and its consequences.
+Docker engines are exempt.
 
 A new format in the log, in gossip or in an RPC takes two releases to introduce. The first release
-can read it, and only the second writes it.
+can read it, and only the second writes it. A worker can be many releases older than its managers,
+so they must keep serving the older formats.
 """
 
 from __future__ import annotations
@@ -19,12 +20,6 @@ VERSION = "0.11.0"
 Reading it from that metadata instead would cost every process 1 MiB.
 """
 
-_OLDEST = {(0, minor): 1 for minor in range(3, 12)}
-"""Maps a (major, minor) release to the oldest minor version that it can share a cluster with.
-
-For a release that is not listed, this is its direct predecessor.
-"""
-
 
 def version() -> str:
     """Return the version of this program."""
@@ -32,7 +27,9 @@ def version() -> str:
 
 
 def require_compatible(who: str, theirs: str, ours: str = "") -> None:
-    """Check that another node's version works with ours; ``who`` names the node in the error.
+    """Check that a node has our major version, and is at most one minor release ahead of ours.
+
+    ``who`` names the node in the error.
 
     Raises:
         PreconditionError: the version is incompatible or malformed.
@@ -40,8 +37,7 @@ def require_compatible(who: str, theirs: str, ours: str = "") -> None:
     ours = ours or version()
     major, minor = _release_untrusted(ours)
     other_major, other_minor = _release_untrusted(theirs)
-    oldest_minor = _OLDEST.get((major, minor), minor - 1)
-    if other_major == major and oldest_minor <= other_minor <= minor + 1:
+    if other_major == major and other_minor <= minor + 1:
         return
     older_major, older_minor = min((major, minor), (other_major, other_minor))
     raise PreconditionError(

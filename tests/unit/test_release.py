@@ -8,13 +8,13 @@ from swarm.errors import PreconditionError
 from swarm.release import require_compatible, version
 
 
-@pytest.mark.parametrize("theirs", ["2.4.0", "2.4.9", "2.5.1+next", "2.6.0rc1"])
-def test_neighbouring_releases_work_together(theirs: str) -> None:
+@pytest.mark.parametrize("theirs", ["2.0.0", "2.3.7", "2.4.9", "2.5.1+next", "2.6.0rc1"])
+def test_a_manager_accepts_earlier_releases_and_the_next_one(theirs: str) -> None:
     require_compatible("m1", theirs, ours="2.5.0")
 
 
 @pytest.mark.parametrize(
-    ("theirs", "first"), [("2.3.7", "2.4"), ("2.7.0", "2.6"), ("2.12.0", "2.6"), ("3.5.0", "2.6")]
+    ("theirs", "first"), [("1.3.7", "1.4"), ("2.7.0", "2.6"), ("2.12.0", "2.6"), ("3.5.0", "2.6")]
 )
 def test_others_are_told_what_to_install_first(theirs: str, first: str) -> None:
     with pytest.raises(PreconditionError, match=f"m1 has Overswarm {theirs}.*to {first} first"):
@@ -33,5 +33,5 @@ def test_this_release_works_with_itself() -> None:
 
 def test_this_release_accepts_every_earlier_one() -> None:
     """A manager checks which release wrote its log, so a refusal would lock out stored data."""
-    for theirs in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"):
-        require_compatible("m1", theirs)
+    for minor in range(1, int(version().split(".")[1])):
+        require_compatible("m1", f"0.{minor}.0")

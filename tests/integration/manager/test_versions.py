@@ -14,15 +14,15 @@ from swarm.errors import PreconditionError
 from swarm.model import NodeDescription
 
 
-async def test_a_node_of_a_distant_release_is_refused(swarm: Any, code_of: Any) -> None:
+async def test_a_node_of_a_much_later_release_is_refused(swarm: Any, code_of: Any) -> None:
     node = await swarm.worker(ours=True)
     node.version = "0.99.0"
     code, text = await code_of(node.register())
     assert (code, "does not work with" in text) == ("FAILED_PRECONDITION", True)
 
 
-async def test_a_manager_does_not_open_the_log_of_a_distant_release(swarm: Any) -> None:
-    """Neither if it was upgraded too far itself, nor if another manager is still too old."""
+async def test_a_manager_does_not_open_the_log_of_a_much_later_release(swarm: Any) -> None:
+    """That happens if it was downgraded too far, or another manager was upgraded too far."""
 
     def record(tx: Transaction) -> None:
         (manager,) = tx.nodes.all()
