@@ -27,7 +27,7 @@ def test_a_sole_manager_goes_back_in_single_steps_and_forward_in_one(tmp_path):
 
         def await_versions(manager, worker):
             lab.await_ready("m1", 2)
-            eventually(lambda: nodes().stdout.split(), [manager, worker])
+            eventually(nodes, lambda result: result.stdout.split() == [manager, worker])
             assert network_id in swarm("m1", "network", "inspect", "blue")
 
         downgrade(lab, "m1", releases["0.9.0"])
