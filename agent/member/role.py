@@ -71,8 +71,6 @@ class ManagerRole:
         )
         if unlock_key:
             manager.unlock(format_unlock_key(unlock_key))
-        self._status.membership.failure = ""  # The credentials were locked too.
-        self._status.membership.is_unlocking = True
         self._manager_task = self._group.create_task(self._keep_managing(manager))
         return manager
 

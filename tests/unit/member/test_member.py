@@ -67,7 +67,7 @@ def credentials(role: Role) -> Credentials:
 
 class FakeManagerProcess:
     pid: int | None = 1
-    status = ""
+    status = problem = ""
     locked = False
 
     def __init__(self, **_: Any) -> None:
@@ -178,12 +178,13 @@ async def test_renewed_certificate_of_another_role_changes_the_role(tmp_path: Pa
 
 
 @pytest.mark.usefixtures("steady_clock")
+@pytest.mark.parametrize("role", [Role.WORKER, Role.MANAGER])
 async def test_member_is_restarted_after_a_failure(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, role: Role
 ) -> None:
     monkeypatch.setattr(module, "RETRY_BASE", 0.05)
     monkeypatch.setattr(FakeRunningMember, "failures", ["port 4789 is taken"])
-    async with restarted(tmp_path, manager=False, role=Role.WORKER) as member:
+    async with restarted(tmp_path, manager=role is Role.MANAGER, role=role) as member:
         await until(lambda: member.status.lifecycle is Lifecycle.ERROR)
         assert member.status.error == "port 4789 is taken"
         await until(lambda: member.status.lifecycle is Lifecycle.ACTIVE)
