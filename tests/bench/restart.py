@@ -32,7 +32,6 @@ ROUNDS: Final = 5
 HOST: Final = "m1"
 SUBNET: Final = "10.200.0.0/20"
 MOVING_ADDRESS: Final = "10.200.15.200"
-PING: Final = f"ping -c1 -W0.1 {MOVING_ADDRESS}"
 IDLE_SHARE: Final = 0.2
 """The share of one core below which the agent has finished its work in the background."""
 
@@ -135,14 +134,14 @@ def _reach_moved_endpoint(swarm: Swarm) -> float:
     """Return the seconds from the agent's start until a task reaches a container that has moved."""
     own, before, after = (Client(engine.socket) for engine in swarm.engines)
     shell = ("exec", min(swarm.containers("web")), "sh", "-c")
-    until_reached = f"for i in $(seq 1000); do {PING} && exit; sleep 0.02; done; exit 1"
+    until_reached = f"ping -i0.05 -w110 {MOVING_ADDRESS} | grep -q 'bytes from'"
     start = ("run", "-d", "--name=moving", f"--network={NETWORK}", f"--ip={MOVING_ADDRESS}", *SLEEP)
     before.docker(*start)
     own.docker(*shell, until_reached)
     _stop_agent(swarm, signal.SIGKILL)
     before.docker("rm", "--force", "moving")
     after.docker(*start)
-    own.docker(*shell, f"! {PING}")
+    own.docker(*shell, f"! ping -c1 -W1 {MOVING_ADDRESS}")
     swarm.lab.start(HOST)
     own.docker(*shell, until_reached)
     seconds = _agent_age(swarm)
