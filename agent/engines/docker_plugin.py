@@ -221,8 +221,7 @@ class DockerPlugin:
             await networks.detacher.detach(endpoint_id)
         remaining = before.keys() & containers.keys()
         standalone = {containers[key] for key in remaining if not before[key].service}
-        for container_id in standalone - {""}:
-            self._containers.inspections.request(container_id)
+        self._containers.inspections.request_in_turn(sorted(standalone - {""}))
 
 
 def _is_standalone(networks: Networks, container_id: str) -> bool:

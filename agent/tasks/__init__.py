@@ -11,6 +11,7 @@ Start with ``lifecycle``. Its steps are in ``starting``, ``resuming``, ``serving
 ``guards``, and ``task`` holds the state that they share.
 
 - ``runner``: keeps one ``ServiceTask`` for each assigned task.
+- ``backlog``: resumes the running tasks of an earlier agent one after another.
 - ``phase``: the phases of the lifecycle, and the transitions between them.
 - ``reporter``: sends a task's status to the managers.
 - ``backend``: announces, drains and withdraws a task.

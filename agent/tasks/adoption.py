@@ -55,6 +55,12 @@ class AdoptedContainer(ImageContainer):
             self._spare_id = outdated[0]["Id"]
 
     async def observe(self, *, patient: bool = False) -> Observed | None:
+        known = self._task.status.container
+        if not self._id and known is not None and known.container_id in self._host.sole_containers:
+            # This saves a search, in which the engine goes through all of its containers.
+            self._host.sole_containers.remove(known.container_id)
+            self._id = known.container_id
+            self.observed = Observed(state=State.RUNNING, container_id=self._id, pid=known.pid)
         observed = await super().observe(patient=patient)
         is_interrupted = self._is_outdated and self._spare_id
         if observed and is_interrupted and self._task.status.state <= TaskState.RUNNING:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
 
 from agent.config import Options
 from agent.engines.host import HostEngine
@@ -11,6 +14,7 @@ from agent.images.fetcher import ImageFetcher
 from agent.networks.current import CurrentNetworks
 from agent.session.service import Session
 from agent.tasks.spec import NODE_LABEL, labelled_task
+from swarm.contract import REPLACE_SUFFIX
 from swarm.model import Task
 
 
@@ -23,6 +27,8 @@ class ImageHost:
         session: provides the tasks' secrets and configs.
         plugins: connect the engine to the networks.
         images: downloads images from the managers.
+        sole_containers: the IDs of the running containers that were all that their tasks had in
+            the last :meth:`found_tasks`. Those tasks need no search of their own.
     """
 
     settings: Options
@@ -33,6 +39,7 @@ class ImageHost:
     plugins: Plugins
     engine: HostEngine
     images: ImageFetcher
+    sole_containers: set[str] = field(default_factory=set)
 
     async def found_tasks(self) -> list[Task]:
         """Return the tasks that have a container in the engine, reconstructed from its labels."""
@@ -43,8 +50,21 @@ class ImageHost:
         # An engine in swarm mode may now be using one of the former IDs itself.
         if self.former_nodes and not await engine.is_in_swarm_mode():
             node_ids += self.former_nodes
-        tasks: list[Task] = []
+        containers = []
         for node_id in node_ids:
-            containers = await engine.containers(f"{NODE_LABEL}={node_id}")
-            tasks.extend(labelled_task(container["Labels"]) for container in containers)
+            containers += await engine.containers(f"{NODE_LABEL}={node_id}")
+        tasks = [labelled_task(container["Labels"]) for container in containers]
+        counts = Counter(task.id for task in tasks)
+        self.sole_containers = {
+            container["Id"]
+            for task, container in zip(tasks, containers, strict=True)
+            if counts[task.id] == 1 and _is_ordinary(container)
+        }
         return tasks
+
+
+def _is_ordinary(container: Mapping[str, Any]) -> bool:
+    """Return whether a listed container runs, and no migration has marked it for replacement."""
+    if (container.get("HostConfig") or {}).get("NetworkMode", "").startswith("container:"):
+        return False  # Compatibility with 0.1: a second container holds the network namespace.
+    return container["State"] == "running" and not container["Names"][0].endswith(REPLACE_SUFFIX)

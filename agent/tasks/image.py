@@ -295,7 +295,8 @@ class ImageContainer(EngineContainer):
         return self._host.networks.require().connector.preparing(wanted)
 
     async def resume(self) -> None:
-        await self._wiring.refresh()
+        if isinstance(self._wiring, PodmanWiring):  # Docker keeps a running container's networks.
+            await self._wiring.refresh()
         if not self._pause_id and self._task.status.state is not TaskState.RUNNING:
             async with self._wiring.starting(self._id, self._spec):
                 pass

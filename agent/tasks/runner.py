@@ -14,12 +14,14 @@ from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
 from agent.tasks import lifecycle
+from agent.tasks.backlog import Backlog
 from agent.tasks.container import Command, Observed, ResumeAgainError, TaskContainer
 from agent.tasks.exec import serve_commands
 from agent.tasks.host import ImageHost
 from agent.tasks.listening import ListeningCheck, listening_versions
 from agent.tasks.logs import publish_logs
 from agent.tasks.one_off import OneOff, OneOffProcess
+from agent.tasks.phase import TaskPhase
 from agent.tasks.process import ProcessContainer, found_tasks
 from agent.tasks.secrets import remove_others
 from agent.tasks.spec import workload_id
@@ -82,6 +84,7 @@ class TaskRunner:
         self._runs: set[asyncio.Task[None]] = set()
         self._adopted = Changes()
         self._starts = StartLimiter()
+        self._backlog = Backlog(host, self._begin)
         self._is_leaving = False
         self._stopping: list[ServiceTask] = []
         self._may_have_strays = False
@@ -103,6 +106,7 @@ class TaskRunner:
             group.create_task(publish_logs(self._session, self._containers))
             group.create_task(serve_commands(self._session, self._exec))
             group.create_task(self._delete_strays())
+            group.create_task(self._backlog.run())
             await self._follow_assignments()
 
     async def _follow_assignments(self) -> None:
@@ -120,6 +124,7 @@ class TaskRunner:
         if known := self._tasks.get(task_id):
             if not self._stands_in(known.task):
                 known.update(task)
+                self._backlog.review(known)
         elif task is not None and task.spec.attachment is None:
             self._start(task, has_image=task.spec.container is not None)
 
@@ -187,10 +192,14 @@ class TaskRunner:
         if self._is_leaving:  # A new task would be left without its networks.
             return
         self._tasks[task.id] = self._service_task(task, has_image=has_image)
-        run = self._group.create_task(self._run(task.id))
-        self._runs.add(run)
-        run.add_done_callback(self._runs.discard)
+        self._backlog.add(self._tasks[task.id])
         self._adopted.notify()
+
+    def _begin(self, known: ServiceTask) -> None:
+        if not self._is_leaving:
+            run = self._group.create_task(self._run(known.task.id))
+            self._runs.add(run)
+            run.add_done_callback(self._runs.discard)
 
     def _stand_ins(self) -> list[str]:
         if not self._session.unconfirmed_services:
@@ -235,7 +244,13 @@ class TaskRunner:
         started = []
         for service_task in self._tasks.values():
             observed = service_task.container.observed
-            if observed is not None and observed.state is not State.CREATED:
+            if observed is not None:
+                has_started = observed.state is not State.CREATED
+            else:  # It may be in the backlog.
+                is_running = service_task.task.status.state is TaskState.RUNNING
+                is_unseen = service_task.phase is TaskPhase.FINDING
+                has_started = is_running and is_unseen and self._host.engine.is_up
+            if has_started:
                 started.append((service_task.task, service_task.container))
         return started
 

@@ -1,0 +1,66 @@
+"""Resumes an earlier agent's running tasks one after another.
+
+They serve without the agent. Resuming all of them at once would fill the event loop and the engine
+with work, behind which new containers would have to wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from agent.engines.inspections import TURN_SECONDS
+from agent.tasks.host import ImageHost
+from agent.tasks.phase import TaskPhase
+from agent.tasks.task import ServiceTask
+from agent.watched import Changes
+from swarm.model import TaskState
+
+
+class Backlog:
+    """Decides when each task's lifecycle begins, and then calls ``begin``.
+
+    Only a task that runs and is wanted waits for its turn, and only until something happens to it.
+    """
+
+    def __init__(self, host: ImageHost, begin: Callable[[ServiceTask], None]) -> None:
+        self._host = host
+        self._begin = begin
+        self._waiting: dict[ServiceTask, str] = {}  # with the ID of each task's container
+        self._changes = Changes()
+
+    def add(self, own: ServiceTask) -> None:
+        container = own.task.status.container
+        self._waiting[own] = container.container_id if container else ""
+        self._changes.notify()
+        self.review(own)
+
+    def review(self, own: ServiceTask) -> None:
+        """Begin a waiting task now, unless it runs and is wanted."""
+        if own.task.status.state is not TaskState.RUNNING or own.should_stop:
+            self._release(own)
+
+    def _release(self, own: ServiceTask) -> None:
+        if self._waiting.pop(own, None) is not None:
+            self._begin(own)
+
+    async def run(self) -> None:
+        """Give the waiting tasks their turns until cancelled."""
+        while True:
+            await self._changes.until(lambda: self._waiting)
+            with self._host.engine.events() as events:
+                while self._waiting:
+                    await self._take_turn(next(iter(self._waiting)))
+                    while not events.empty():
+                        self._release_container(events.get_nowait().id)
+
+    def _release_container(self, container_id: str) -> None:
+        for own, its_id in tuple(self._waiting.items()):
+            if its_id == container_id:
+                self._release(own)
+
+    async def _take_turn(self, own: ServiceTask) -> None:
+        self._release(own)
+        if self._host.engine.state.value.problem or self._host.networks.is_stalled:
+            return  # No task would finish its turn, and each needs its guards now.
+        resuming = {TaskPhase.FINDING, TaskPhase.RESUMING}
+        await own.changes.until(lambda: own.phase not in resuming, TURN_SECONDS)

@@ -1,0 +1,81 @@
+"""A restarted agent resumes its running tasks in turn, and nothing urgent waits for them."""
+
+import asyncio
+import contextlib
+from dataclasses import replace
+
+import pytest
+from unit.tasks.test_runner import RunnerRig, task
+
+from agent.engines.detect import Event
+from agent.engines.host import EnginePhase, EngineState
+from agent.engines.inspections import TURN_SECONDS, Inspections
+from agent.tasks import resuming
+from swarm.model import ContainerStatus, TaskState, TaskStatus
+
+pytestmark = pytest.mark.usefixtures("virtual_clock")
+
+COUNT = 50
+LAST = f"t{COUNT - 1}"
+
+
+@contextlib.asynccontextmanager
+async def restarted(monkeypatch):
+    """Provide a node whose runtime hangs, and the IDs of the tasks that it has been asked about."""
+    world, asked = RunnerRig(), []
+
+    async def find_container(own):
+        asked.append(own.task.id)
+        await asyncio.Future()
+
+    monkeypatch.setattr(resuming, "find_container", find_container)
+    for number in range(COUNT):
+        container = ContainerStatus(container_id=f"c{number}")
+        status = TaskStatus(state=TaskState.RUNNING, container=container)
+        world.assign(task(id=f"t{number}", status=status))
+    async with world.start():
+        await asyncio.sleep(TURN_SECONDS / 2)
+        assert asked == ["t0"]
+        yield world, asked
+
+
+async def test_tasks_that_hang_delay_the_others_by_one_turn_each(monkeypatch):
+    async with restarted(monkeypatch) as (_, asked):
+        await asyncio.sleep((COUNT + 1) * TURN_SECONDS)
+        assert asked == [f"t{number}" for number in range(COUNT)]
+
+
+@pytest.mark.parametrize("news", ["a new task", "an order", "a removal", "an exit", "an outage"])
+async def test_news_do_not_wait_for_the_other_tasks(monkeypatch, news):
+    async with restarted(monkeypatch) as (world, asked):
+        match news:
+            case "a new task":
+                world.assign(task(id="new"))
+            case "an order":
+                world.assign(replace(world.session.task(LAST), desired_state=TaskState.SHUTDOWN))
+            case "a removal":
+                world.remove(LAST)
+            case "an exit":
+                world.host.engine._deliver(Event("container", "die", f"c{COUNT - 1}"))
+            case "an outage":
+                world.host.engine.state.set(EngineState(phase=EnginePhase.DOWN, problem="down"))
+        await asyncio.sleep(TURN_SECONDS)
+        assert ("new" if news == "a new task" else LAST) in asked
+        assert len(asked) == (COUNT if news == "an outage" else 3)
+
+
+async def test_an_inspection_does_not_wait_for_those_of_all_standalone_containers():
+    asked = []
+
+    async def inspect(container_id):
+        asked.append(container_id)
+        await asyncio.sleep(3600 if container_id == "5" else 0)
+
+    async with asyncio.TaskGroup() as group:
+        inspections = Inspections(group, inspect)
+        inspections.request_in_turn(map(str, range(COUNT)))
+        await asyncio.sleep(TURN_SECONDS / 2)
+        inspections.request("new")
+        await asyncio.sleep(2 * TURN_SECONDS)
+        assert asked.index("new") == 6
+        assert len(asked) == COUNT + 1
