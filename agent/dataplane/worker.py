@@ -36,7 +36,7 @@ class Worker:
         adoption_steps: counts the progress of a takeover, which is long but changes nothing.
     """
 
-    def __init__(self, stall_changed: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, stall_changed: Callable[[], None]) -> None:
         self._thread: ThreadPoolExecutor
         self.reconciler: Reconciler | None = None
         self.kernel: Kernel

@@ -201,7 +201,7 @@ class Driver:
         group: asyncio.TaskGroup,
         await_link: Callable[[str, str], Awaitable[str]],
         bridge: GatewayBridge,
-        checks_mac: Callable[[], bool] = lambda: True,
+        checks_mac: Callable[[], bool],
     ) -> None:
         self.root = Path("/")
         self.turned_away = asyncio.Event()

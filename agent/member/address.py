@@ -152,7 +152,7 @@ def resolve(
     data_path: str = "",
     host: Sequence[HostAddress],
     route: IPAddress | None = None,
-    route_to: Callable[[IPAddress], IPAddress | None] = lambda _: None,
+    route_to: Callable[[IPAddress], IPAddress | None],
 ) -> Addresses:
     """Choose a node's addresses.
 

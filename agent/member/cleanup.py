@@ -22,7 +22,13 @@ async def remove_dataplane(run_dir: Path, address: str) -> None:
     """
     vtep = ipaddress.ip_address(address)
     dataplane = Dataplane(DataplaneSettings(vtep=vtep, run_dir=run_dir))
-    mesh = RoutingMesh(dataplane, Balancer(dataplane), routers=run_dir / "netns", vtep=vtep)
+    mesh = RoutingMesh(
+        dataplane,
+        Balancer(dataplane),
+        routers=run_dir / "netns",
+        vtep=vtep,
+        taken=lambda _, __: False,
+    )
     try:
         async with asyncio.TaskGroup() as group:
             task = group.create_task(dataplane.run())

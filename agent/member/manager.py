@@ -139,7 +139,7 @@ class ManagerProcess:
         run_dir: Path,
         log_level: str = "info",
         command: Sequence[str] | None = None,
-        configure: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
+        configure: Callable[[], Awaitable[None]],
     ) -> None:
         self._configure = configure
         self._is_outdated = False  # True if the process runs with an old configuration.

@@ -81,7 +81,7 @@ class NatCheck:
         state_dir: StateDirectory,
         dialer: TlsDialer,
         managers: Callable[[], Sequence[str]],
-        changed: Callable[[], None] = lambda: None,
+        changed: Callable[[], None],
     ) -> None:
         self._addresses = addresses
         self._state_dir = state_dir

@@ -66,9 +66,7 @@ class Ipv6Relay:
     socket that reserves a port, if there is one.
     """
 
-    def __init__(
-        self, address: str, held: Callable[[str, str, int], socket.socket | None] = lambda *_: None
-    ) -> None:
+    def __init__(self, address: str, held: Callable[[str, str, int], socket.socket | None]) -> None:
         self._held = held
         self._address = address
         self._group: asyncio.TaskGroup | None = None

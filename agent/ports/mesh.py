@@ -141,7 +141,7 @@ class RoutingMesh:
         *,
         routers: Path,
         vtep: IPAddress,
-        taken: Callable[[str, int], bool] = lambda _, __: False,
+        taken: Callable[[str, int], bool],
         held: HeldPorts | None = None,
         clients: ClientFilter | None = None,
     ) -> None:

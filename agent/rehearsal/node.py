@@ -101,7 +101,12 @@ async def _agent(
     directory = settings.run_dir
     dialer = TlsDialer(directory=directory / "dial")
     session = Session(
-        workload.core, dialer=dialer, describe=NodeDescription, on_event=lambda _: None
+        workload.core,
+        dialer=dialer,
+        describe=NodeDescription,
+        on_event=lambda _: None,
+        keeper=lambda: None,
+        problem=str,
     )
     dataplane = Dataplane(settings)
     dns = DnsService(NameTable(), rng=random.SystemRandom())

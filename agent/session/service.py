@@ -125,8 +125,8 @@ class Session:
         dialer: TlsDialer,
         describe: Callable[[], NodeDescription],
         on_event: Callable[[SessionEvent], None],
-        problem: Callable[[], str] = str,
-        keeper: Callable[[], KeeperContact | None] = lambda: None,
+        problem: Callable[[], str],
+        keeper: Callable[[], KeeperContact | None],
     ) -> None:
         self._core = core
         self._dialer = dialer

@@ -75,7 +75,7 @@ class OutageGuard:
     def forget_process(self) -> None:
         self._watcher.forget(self._container_id)
 
-    async def run(self, should_stop: Callable[[], bool] = lambda: False) -> None:
+    async def run(self, should_stop: Callable[[], bool]) -> None:
         """Raise ContainerLostError when the task cannot go on without its engine.
 
         That is the case if its process has ended, or if it must start or stop in a long outage.

@@ -108,9 +108,9 @@ class AssignmentFeed:
     def __init__(
         self,
         node_id: str,
-        file_of: Callable[[FileReference], Secret | Config | None] = lambda _: None,
+        file_of: Callable[[FileReference], Secret | Config | None],
         *,
-        service_of: Callable[[str], Service | None] = lambda _: None,
+        service_of: Callable[[str], Service | None],
         address_delay: int = ADDRESS_DELAY,
     ) -> None:
         self._node_id = node_id

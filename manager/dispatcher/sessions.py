@@ -207,9 +207,9 @@ class Sessions:
     def expire(
         self,
         now: int,
-        is_mass_loss: Callable[[], bool] = bool,
-        is_drained: Callable[[str], bool] = lambda _: False,
-        wants_lease: Callable[[str], bool] = lambda _: False,
+        is_mass_loss: Callable[[], bool],
+        is_drained: Callable[[str], bool],
+        wants_lease: Callable[[str], bool],
     ) -> list[tuple[str, Presence]]:
         """Advance the nodes whose deadline has passed, and return them with their new presence.
 

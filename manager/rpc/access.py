@@ -213,7 +213,7 @@ def check_access(
     *,
     cluster_id: str,
     removed: Container[str],
-    demoted: Callable[[str, int | None], bool] = lambda *_: False,
+    demoted: Callable[[str, int | None], bool],
 ) -> Caller:
     """Authorize a call and return its caller, or raise PermissionDeniedError.
 

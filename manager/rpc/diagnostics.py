@@ -49,9 +49,7 @@ class _PendingQuery(NamedTuple):
 class Diagnostics:
     """Relays diagnostic queries to agents, on the leader (``overswarm.v1.Diagnostics``)."""
 
-    def __init__(
-        self, client: StoreClient, stalled: Callable[[], Mapping[Part, float]] = dict
-    ) -> None:
+    def __init__(self, client: StoreClient, stalled: Callable[[], Mapping[Part, float]]) -> None:
         self._stalled = stalled
         self._client = client
         self._agents: dict[str, asyncio.Queue[pb.ListenResponse]] = {}  # by node

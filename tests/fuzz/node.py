@@ -115,7 +115,9 @@ def _node() -> tuple[LocalNetwork, Balancer, RoutingMesh]:
     nothing: Any = None
     balancer = Balancer(nothing)
     vtep = ip_address("192.0.2.1")
-    mesh = RoutingMesh(nothing, balancer, routers=Path("/nowhere"), vtep=vtep)
+    mesh = RoutingMesh(
+        nothing, balancer, routers=Path("/nowhere"), vtep=vtep, taken=lambda _, __: False
+    )
     cache = GossipCache(Path("/dev/null"))
     local = local_network(network(1), vtep=vtep, cache=cache)
     records.follow(NameTable(), local.endpoints)

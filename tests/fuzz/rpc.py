@@ -144,7 +144,7 @@ class Manager:
             Scheduler(self.store, clock).run,
         )
         self.duties += [self.loop.spawn(duty()) for duty in duties]
-        diagnostics = Diagnostics(client)
+        diagnostics = Diagnostics(client, stalled=dict)
         services = manager_services(
             client,
             replication=log,

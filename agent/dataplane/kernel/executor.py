@@ -77,7 +77,7 @@ def execute(
     settings: DataplaneSettings,
     host: int,
     nft: Nftables,
-    on_transaction: Callable[[], None] = lambda: None,
+    on_transaction: Callable[[], None],
 ) -> None:
     """Execute operations in order, stopping at the first failure.
 

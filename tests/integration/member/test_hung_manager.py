@@ -95,7 +95,9 @@ async def test_a_hung_manager_is_replaced(directory, method, monkeypatch):
     monkeypatch.setattr(hung_manager, "SAMPLE_SECONDS", 0.02)
     with orphan(directory, method) as old:
         await block_a_write(directory)
-        manager = ManagerProcess(state_dir=directory, run_dir=directory)
+        manager = ManagerProcess(
+            state_dir=directory, run_dir=directory, configure=lambda: asyncio.sleep(0)
+        )
         async with asyncio.TaskGroup() as group:
             running = group.create_task(manager.run())
             await until(lambda: manager.pid not in {None, old.pid})

@@ -38,7 +38,12 @@ def _program(tmp_path: Path, body: str) -> list[str]:
 
 
 def _make(tmp_path: Path, body: str) -> ManagerProcess:
-    return ManagerProcess(state_dir=tmp_path, run_dir=tmp_path, command=_program(tmp_path, body))
+    return ManagerProcess(
+        state_dir=tmp_path,
+        run_dir=tmp_path,
+        command=_program(tmp_path, body),
+        configure=lambda: asyncio.sleep(0),
+    )
 
 
 @contextlib.asynccontextmanager
@@ -111,7 +116,9 @@ async def test_process_that_ignores_sigterm_is_killed(
 async def test_manager_of_an_earlier_agent_is_adopted(tmp_path: Path) -> None:
     argv = _program(tmp_path, "time.sleep(60)\n")
     orphan = processes.start(argv, tmp_path / "manager.pid")
-    manager = ManagerProcess(state_dir=tmp_path, run_dir=tmp_path, command=argv)
+    manager = ManagerProcess(
+        state_dir=tmp_path, run_dir=tmp_path, command=argv, configure=lambda: asyncio.sleep(0)
+    )
     async with _running(manager):
         await manager.ready(10)
         assert manager.pid == orphan.pid

@@ -26,7 +26,7 @@ SLOTS = 4
 @pytest.fixture
 async def ports(monkeypatch) -> AsyncIterator[list[int]]:
     monkeypatch.setattr(ipv6_relay, "MAX_FLOWS", SLOTS)
-    relay = Ipv6Relay("::1")
+    relay = Ipv6Relay("::1", held=lambda *_: None)
     running = asyncio.create_task(relay.run())
     await asyncio.sleep(0)
     async with contextlib.AsyncExitStack() as servers:
@@ -99,7 +99,7 @@ async def test_a_udp_client_is_remembered_for_two_minutes_after_each_datagram(mo
     loop = asyncio.get_running_loop()
     now = loop.time()
     monkeypatch.setattr(loop, "time", lambda: now)
-    relay = Ipv6Relay("::1")
+    relay = Ipv6Relay("::1", held=lambda *_: None)
     running = asyncio.create_task(relay.run())
     await asyncio.sleep(0)
     with (

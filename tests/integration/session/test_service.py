@@ -166,6 +166,8 @@ async def world(tmp_path: Path) -> AsyncIterator[SessionRig]:
         dialer=dialer,
         describe=lambda: NodeDescription(hostname="h1"),
         on_event=events.append,
+        keeper=lambda: None,
+        problem=str,
     )
     running = asyncio.ensure_future(session.run())
     try:

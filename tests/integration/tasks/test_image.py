@@ -663,9 +663,9 @@ async def test_a_job_that_ends_while_its_engine_is_slow_waits_for_the_exit_code(
     monkeypatch.setattr("agent.engines.host.ANSWER_TIMEOUT", 0.01)
     engine.answering.clear()
     with pytest.raises(ContainerLostError, match="ended while its engine was down"):
-        await service.run()
+        await service.run(lambda: False)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(job.run(), 0.1)
+        await asyncio.wait_for(job.run(lambda: False), 0.1)
     for guard in (job, service):
         guard.forget_process()
 

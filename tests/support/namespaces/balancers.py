@@ -65,7 +65,9 @@ def mesh_start(run_dir: Path, vtep: Any, *, egress_hook: bool = True) -> None:
         module.has_egress_hook = lambda: False
 
     plane = planes[-1]
-    mesh = RoutingMesh(plane.plane, _balancers[-1], routers=run_dir / "netns", vtep=vtep)
+    mesh = RoutingMesh(
+        plane.plane, _balancers[-1], routers=run_dir / "netns", vtep=vtep, taken=lambda _, __: False
+    )
 
     async def start() -> None:
         task = asyncio.ensure_future(mesh.run())

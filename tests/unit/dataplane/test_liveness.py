@@ -29,7 +29,7 @@ def settings(tmp_path):
 
 @pytest.fixture
 def liveness(settings):
-    liveness = Liveness(settings, Worker())
+    liveness = Liveness(settings, Worker(stall_changed=lambda: None))
     liveness._set_origins({PATH: [Origin(4096, bytes(4), bytes(6))]})
     return liveness
 
@@ -76,6 +76,6 @@ async def test_a_stall_does_not_use_up_the_time_for_an_answer(settings, liveness
         await asyncio.sleep(0.001)
         liveness._detector.answered(PATH, time.monotonic())
 
-    prober = paths.Paths(settings, Worker(), liveness, adapt=None)
+    prober = paths.Paths(settings, Worker(stall_changed=lambda: None), liveness, adapt=None)
     answering, _ = await asyncio.gather(prober.answering([PATH.vtep]), stall_and_answer())
     assert answering == {PATH.vtep}

@@ -28,6 +28,10 @@ from swarm.model import (
 NODE = "node"
 
 
+def new_feed(**options: int) -> AssignmentFeed:
+    return AssignmentFeed(NODE, lambda _: None, service_of=lambda _: None, **options)
+
+
 def task(
     name: str,
     *,
@@ -67,7 +71,7 @@ def batch(got: Assignments | int | None) -> Assignments:
 
 class TestComplete:
     def test_the_first_message_is_complete_and_may_be_empty(self) -> None:
-        got = batch(AssignmentFeed(NODE).complete([], {}, 0))
+        got = batch(new_feed().complete([], {}, 0))
         assert got == Assignments(complete=True, applies_to="", results_in="1")
 
     def test_only_assigned_tasks_of_the_node_are_in_it(self) -> None:
@@ -78,11 +82,11 @@ class TestComplete:
             task("running", state=TaskState.RUNNING),
             task("foreign", node="other"),
         ]
-        got = batch(AssignmentFeed(NODE).complete(tasks, {}, 0))
+        got = batch(new_feed().complete(tasks, {}, 0))
         assert [each.id for each in got.updates] == ["assigned", "running"]
 
     def test_the_first_message_waits_for_new_addresses(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         feed.node_sent(node({"n": "10.0.1.3/24"}), 1000)
         tasks = [task("t", network="n")]
         again = feed.complete(tasks, {"n": "10.0.1.3/24"}, 1000)
@@ -90,7 +94,7 @@ class TestComplete:
         assert batch(feed.complete(tasks, {"n": "10.0.1.3/24"}, again)).updates == tuple(tasks)
 
     def test_it_does_not_wait_for_tasks_that_run(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         tasks = [task("t", network="n", state=TaskState.RUNNING)]
         assert batch(feed.complete(tasks, {"n": "10.0.1.3/24"}, 0)).updates == tuple(tasks)
 
@@ -99,7 +103,7 @@ class TestOrder:
     """The address comes first, the task later."""
 
     def test_a_task_waits_for_its_address_and_then_150_ms(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         feed.node_sent(node({}), 0)
         batch(feed.complete([], {}, 0))
         store = {"t": task("t", network="n")}
@@ -116,7 +120,7 @@ class TestOrder:
         assert batch(feed.incremental(store.get, addresses, settled)).updates == (store["t"],)
 
     def test_our_own_agent_gets_tasks_right_after_the_address(self) -> None:
-        feed = AssignmentFeed(NODE, address_delay=0)
+        feed = new_feed(address_delay=0)
         batch(feed.complete([], {}, 0))
         store = {"t": task("t", network="n")}
         addresses = {"n": "10.0.1.3/24"}
@@ -128,7 +132,7 @@ class TestOrder:
         )
 
     def test_an_address_sent_long_ago_delays_nothing(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         addresses = {"n": "10.0.1.3/24"}
         feed.node_sent(node(addresses), 0)
         batch(feed.complete([], addresses, 0))
@@ -140,7 +144,7 @@ class TestOrder:
         assert batch(got).updates
 
     def test_a_changed_address_is_treated_as_new(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         feed.node_sent(node({"n": "10.0.1.3/24"}), 0)
         batch(feed.complete([], {}, 0))
         feed.node_sent(node({"n": "10.0.1.9/24"}), ADDRESS_DELAY)
@@ -151,7 +155,7 @@ class TestOrder:
         assert got == 2 * ADDRESS_DELAY
 
     def test_a_delayed_task_does_not_delay_others(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         batch(feed.complete([], {}, 0))
         store = {"held": task("held", network="n"), "free": task("free")}
         feed.task_changed("held")
@@ -166,7 +170,7 @@ class TestOrder:
         assert (got.applies_to, got.results_in) == ("2", "3")
 
     def test_a_node_without_an_address_is_sent_after_the_removal_of_its_tasks(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         addresses = {"n": "10.0.1.3/24"}
         feed.node_sent(node(addresses), 0)
         batch(feed.complete([task("t", network="n", state=TaskState.RUNNING)], addresses, 0))
@@ -176,7 +180,7 @@ class TestOrder:
         assert feed.delay_node_until(node({}), BATCH_INTERVAL) is None
 
     def test_the_wait_for_removals_has_a_limit(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         feed.node_sent(node({"n": "10.0.1.3/24"}), 0)
         batch(feed.complete([task("t", network="n", state=TaskState.RUNNING)], {}, 0))
         again = feed.delay_node_until(node({}), 0)
@@ -186,13 +190,13 @@ class TestOrder:
 
 class TestIncremental:
     def test_the_first_change_is_sent_at_once(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         batch(feed.complete([], {}, 0))
         feed.task_changed("a")
         assert batch(feed.incremental({"a": task("a")}.get, {}, 0)).updates == (task("a"),)
 
     def test_later_changes_are_collected(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         batch(feed.complete([], {}, 0))
         store = {name: task(name) for name in "abc"}
         feed.task_changed("a")
@@ -206,7 +210,7 @@ class TestIncremental:
         assert feed.incremental(store.get, {}, 2 * BATCH_INTERVAL) is None
 
     def test_a_change_that_is_not_sent_delays_nothing(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         batch(feed.complete([task("t")], {}, 0))
         store = {"t": task("t", state=TaskState.RUNNING), "a": task("a")}
         feed.task_changed("t")
@@ -215,7 +219,7 @@ class TestIncremental:
         assert batch(feed.incremental(store.get, {}, 1)).updates == (store["a"],)
 
     def test_a_message_has_at_most_a_hundred_changes(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         batch(feed.complete([], {}, 0))
         store = {str(i): task(str(i)) for i in range(BATCH_SIZE + 7)}
         for name in store:
@@ -224,7 +228,7 @@ class TestIncremental:
         assert len(batch(feed.incremental(store.get, {}, BATCH_INTERVAL)).updates) == 7
 
     def test_status_alone_is_not_sent(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         batch(feed.complete([task("t")], {}, 0))
         feed.task_changed("t")
         assert (
@@ -233,20 +237,20 @@ class TestIncremental:
         )
 
     def test_a_desired_state_is_sent(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         batch(feed.complete([task("t")], {}, 0))
         changed = task("t", desired=TaskState.SHUTDOWN)
         feed.task_changed("t")
         assert batch(feed.incremental({"t": changed}.get, {}, BATCH_INTERVAL)).updates == (changed,)
 
     def test_a_task_deleted_before_it_was_sent_is_not_mentioned(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         batch(feed.complete([], {}, 0))
         feed.task_changed("t")
         assert feed.incremental({}.get, {}, BATCH_INTERVAL) is None
 
     def test_a_reopened_stream_starts_with_a_complete_message(self) -> None:
-        feed = AssignmentFeed(NODE)
+        feed = new_feed()
         batch(feed.complete([task("t")], {}, 0))
         feed.restart()
         assert not feed.started
@@ -256,7 +260,7 @@ class TestIncremental:
 
 @given(st.data())
 def test_a_node_that_applies_every_message_knows_exactly_its_tasks(data: st.DataObject) -> None:
-    feed = AssignmentFeed(NODE)
+    feed = new_feed()
     store: dict[str, Task] = {}
     addresses: dict[str, str] = {}
     known: dict[str, Task] = {}

@@ -25,6 +25,11 @@ from swarm.presence import Presence, Signal
 from swarm.util.durations import SECOND
 
 
+def expire(sessions, now, *, is_mass_loss=False):
+    """Expire the sessions of nodes that are not drained, and want no lease."""
+    return sessions.expire(now, lambda: is_mass_loss, lambda _: False, lambda _: False)
+
+
 def table(seed: int = 7, period: int = 5 * SECOND) -> Sessions:
     return Sessions(random.Random(seed), period=period)
 
@@ -48,17 +53,17 @@ class TestHeartbeat:
         sessions = table()
         sessions.open("a", "", 0)
         sessions.period = 60 * SECOND
-        assert sessions.expire(MISSED_HEARTBEATS * 54 * SECOND - 1) == []
-        assert sessions.expire(MISSED_HEARTBEATS * 54 * SECOND) == [("a", Presence.DOWN)]
+        assert expire(sessions, MISSED_HEARTBEATS * 54 * SECOND - 1) == []
+        assert expire(sessions, MISSED_HEARTBEATS * 54 * SECOND) == [("a", Presence.DOWN)]
 
     def test_three_missed_periods_make_a_node_down_once(self) -> None:
         sessions = table()
         session = sessions.open("a", "", 0)
         period = sessions.heartbeat("a", session, 10)
         deadline = 10 + MISSED_HEARTBEATS * period
-        assert sessions.expire(deadline - 1) == []
-        assert sessions.expire(deadline) == [("a", Presence.DOWN)]
-        assert sessions.expire(deadline + 1) == []
+        assert expire(sessions, deadline - 1) == []
+        assert expire(sessions, deadline) == [("a", Presence.DOWN)]
+        assert expire(sessions, deadline + 1) == []
         assert sessions.presence("a") is Presence.DOWN
 
     def test_a_node_that_sends_heartbeats_never_expires(self) -> None:
@@ -67,12 +72,12 @@ class TestHeartbeat:
         now = 0
         for _ in range(2000):
             now += sessions.heartbeat("a", session, now)
-            assert sessions.expire(now) == []
+            assert expire(sessions, now) == []
 
     def test_a_down_node_must_register_again(self) -> None:
         sessions = table()
         session = sessions.open("a", "", 0)
-        sessions.expire(100 * SECOND)
+        expire(sessions, 100 * SECOND)
         with pytest.raises(NotFoundError):
             sessions.heartbeat("a", session, 100 * SECOND)
         assert sessions.open("a", session, 101 * SECOND) != session
@@ -82,10 +87,10 @@ class TestHeartbeat:
         sessions = table()
         sessions.open("a", "", 0)
         down = 60 * SECOND
-        assert sessions.expire(down) == [("a", Presence.DOWN)]
-        assert sessions.expire(down + ORPHAN_AFTER - 1) == []
-        assert sessions.expire(down + ORPHAN_AFTER) == [("a", Presence.GONE)]
-        assert sessions.expire(down + 3 * ORPHAN_AFTER) == []
+        assert expire(sessions, down) == [("a", Presence.DOWN)]
+        assert expire(sessions, down + ORPHAN_AFTER - 1) == []
+        assert expire(sessions, down + ORPHAN_AFTER) == [("a", Presence.GONE)]
+        assert expire(sessions, down + 3 * ORPHAN_AFTER) == []
 
     def test_unknown_and_wrong_sessions_are_told_apart(self) -> None:
         sessions = table()
@@ -144,14 +149,14 @@ class TestTakeover:
         for node in "abc":
             sessions.expect(node, 0)
         sessions.open("c", "old", 1)
-        assert sessions.expire(ABSENT_PERIODS * 5 * SECOND - 1) == []
+        assert expire(sessions, ABSENT_PERIODS * 5 * SECOND - 1) == []
         absent = [("a", Presence.AWAITED), ("b", Presence.AWAITED)]
-        assert sessions.expire(ABSENT_PERIODS * 5 * SECOND) == absent
+        assert expire(sessions, ABSENT_PERIODS * 5 * SECOND) == absent
         beat(sessions, "c", 29)
-        assert sessions.expire(RECONNECT_PERIODS * 5 * SECOND - 1) == []
+        assert expire(sessions, RECONNECT_PERIODS * 5 * SECOND - 1) == []
         sessions.open("a", "old", 12 * SECOND)
         beat(sessions, "a", 29)
-        assert sessions.expire(RECONNECT_PERIODS * 5 * SECOND) == [("b", Presence.DOWN)]
+        assert expire(sessions, RECONNECT_PERIODS * 5 * SECOND) == [("b", Presence.DOWN)]
 
     @pytest.mark.parametrize(("last_return", "absent_at"), [(8, 9), (100, MISSED_HEARTBEATS * 5)])
     def test_no_node_is_absent_while_others_return_in_quick_succession(
@@ -163,37 +168,37 @@ class TestTakeover:
         for second in range(1, absent_at + 1):
             if second <= last_return:
                 sessions.open(str(second), "", second * SECOND)
-            expired = sessions.expire(second * SECOND)
+            expired = expire(sessions, second * SECOND)
             assert (("0", Presence.AWAITED) in expired) == (second == absent_at)
 
     def test_no_node_is_down_while_others_still_return(self) -> None:
         sessions = table()
         for number in range(100):
             sessions.expect(str(number), 0)
-        sessions.expire(5 * SECOND)
+        expire(sessions, 5 * SECOND)
         for number in range(99):
             now = (number + 1) * 2 * SECOND
             sessions.open(str(number), "", now)
-            down = [node for node, state in sessions.expire(now) if state is Presence.DOWN]
+            down = [node for node, state in expire(sessions, now) if state is Presence.DOWN]
             assert "99" not in down
-        assert ("99", Presence.DOWN) in sessions.expire((99 * 2 + 15) * SECOND)
+        assert ("99", Presence.DOWN) in expire(sessions, (99 * 2 + 15) * SECOND)
 
     def test_joining_nodes_do_not_give_a_dead_one_more_time(self) -> None:
         sessions = table()
         sessions.expect("dead", 0)
-        sessions.expire(5 * SECOND)
+        expire(sessions, 5 * SECOND)
         for second in range(6, 30):
             sessions.expect_new(str(second), second * SECOND)
             sessions.open(str(second), "", second * SECOND)
-        assert ("dead", Presence.DOWN) in sessions.expire(30 * SECOND)
+        assert ("dead", Presence.DOWN) in expire(sessions, 30 * SECOND)
 
     def test_no_node_is_down_while_the_manager_is_too_busy_to_hear_it(self) -> None:
         sessions = table()
         sessions.open("a", "", 0)
         for second in range(10, 60, 10):
             sessions.postpone(second * SECOND)
-            assert sessions.expire(second * SECOND + 9) == []
-        assert sessions.expire(65 * SECOND) == [("a", Presence.DOWN)]
+            assert expire(sessions, second * SECOND + 9) == []
+        assert expire(sessions, 65 * SECOND) == [("a", Presence.DOWN)]
 
     def test_a_manager_that_is_busy_for_ever_does_not_hide_dead_nodes(self) -> None:
         """Anybody who reaches its port can keep it busy."""
@@ -202,7 +207,7 @@ class TestTakeover:
         down = []
         for now in range(deadline, deadline + 2 * MAX_POSTPONED, SECOND):
             sessions.postpone(now)
-            down += [now for _ in sessions.expire(now)]
+            down += [now for _ in expire(sessions, now)]
         assert down == [deadline + MAX_POSTPONED]
 
     def test_a_connected_node_is_not_expected_again(self) -> None:
@@ -214,13 +219,13 @@ class TestTakeover:
     def test_nodes_that_were_already_down_expire_after_a_day(self) -> None:
         sessions = table()
         sessions.expect("a", 0, Presence.DOWN)
-        assert sessions.expire(ORPHAN_AFTER) == [("a", Presence.GONE)]
+        assert expire(sessions, ORPHAN_AFTER) == [("a", Presence.GONE)]
 
     def test_a_removed_node_is_forgotten(self) -> None:
         sessions = table()
         session = sessions.open("a", "", 0)
         sessions.forget("a")
-        assert sessions.expire(ORPHAN_AFTER) == []
+        assert expire(sessions, ORPHAN_AFTER) == []
         with pytest.raises(NotFoundError):
             sessions.require("a", session)
 
@@ -246,7 +251,7 @@ def test_a_node_is_down_exactly_when_its_last_heartbeat_is_too_old(
     for kind, node, seconds in steps:
         now += seconds * SECOND
         expected = {each for each, when in deadlines.items() if when <= now}
-        assert {each for each, state in sessions.expire(now) if state is Presence.DOWN} == expected
+        assert {each for each, state in expire(sessions, now) if state is Presence.DOWN} == expected
         for each in expected:
             del deadlines[each], held[each]
         if kind == "open":
@@ -269,15 +274,15 @@ def test_a_held_node_may_be_silent_until_its_next_session_or_the_limit() -> None
     for node in "ab":
         beat(sessions, node, 0)
         sessions.hold(node, 0)
-    assert sessions.expire(100 * SECOND) == []
+    assert expire(sessions, 100 * SECOND) == []
     beat(sessions, "a", 100)
-    assert sessions.expire(MAX_HOLD - 1) == [("a", Presence.DOWN)]
-    assert sessions.expire(MAX_HOLD) == [("b", Presence.DOWN)]
+    assert expire(sessions, MAX_HOLD - 1) == [("a", Presence.DOWN)]
+    assert expire(sessions, MAX_HOLD) == [("b", Presence.DOWN)]
 
 
 def test_a_stopped_daemon_is_no_part_of_a_mass_loss() -> None:
     sessions = table()
     sessions.open("a", "", 0, Signal.STOP)
     sessions.hold_until("a", 45 * SECOND)
-    assert sessions.expire(44 * SECOND, lambda: True) == []
-    assert sessions.expire(45 * SECOND, lambda: True) == [("a", Presence.DOWN)]
+    assert expire(sessions, 44 * SECOND, is_mass_loss=True) == []
+    assert expire(sessions, 45 * SECOND, is_mass_loss=True) == [("a", Presence.DOWN)]

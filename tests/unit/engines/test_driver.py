@@ -126,6 +126,7 @@ async def engine(
                     group=group,
                     await_link=await_link,
                     bridge=GatewayBridge(read_bridge, GatewayAddresses),
+                    checks_mac=lambda: True,
                 ),
                 networks,
                 started,
@@ -277,6 +278,7 @@ async def test_without_networks_releases_succeed_and_requests_share_one_wait(
         await_link=None,
         bridge=GatewayBridge(read_bridge, GatewayAddresses),
         group=None,
+        checks_mac=lambda: True,
     )
     offline = Dockerd(driver, None, [])
     await offline.remove("10.0.1.2")

@@ -17,6 +17,10 @@ from agent.member.address import (
 from swarm.errors import InvalidArgumentError, PreconditionError
 
 
+def _resolve(**options):
+    return resolve(route_to=lambda _: None, **options)
+
+
 def _host(*entries: str) -> list[HostAddress]:
     """Addresses written as ``eth0=192.0.2.1``."""
     return [
@@ -32,7 +36,7 @@ ONE = _host("lo=127.0.0.1", "eth0=192.0.2.1", "eth0=2001:db8::1", "docker0=172.1
 
 
 def test_defaults_on_a_host_with_one_address() -> None:
-    found = resolve(host=ONE)
+    found = _resolve(host=ONE)
     assert (found.listen, found.advertise, found.advertise_port, found.data_path) == (
         "0.0.0.0:2377",
         "192.0.2.1",
@@ -43,7 +47,7 @@ def test_defaults_on_a_host_with_one_address() -> None:
 
 def test_interface_names() -> None:
     host = _host("eth0=192.0.2.1", "eth1=198.51.100.1")
-    found = resolve(listen="eth0:4000", advertise="eth0", data_path="eth1", host=host)
+    found = _resolve(listen="eth0:4000", advertise="eth0", data_path="eth1", host=host)
     assert found.listen == "192.0.2.1:4000"
     assert (found.advertise, found.advertise_port) == ("192.0.2.1", 4000)
     assert found.data_path == "198.51.100.1"
@@ -51,17 +55,17 @@ def test_interface_names() -> None:
 
 def test_join_advertises_the_source_address_of_packets_to_the_manager() -> None:
     host = _host("eth0=192.0.2.1", "eth1=198.51.100.1")
-    found = resolve(host=host, route=ipaddress.ip_address("198.51.100.1"))
+    found = _resolve(host=host, route=ipaddress.ip_address("198.51.100.1"))
     assert found.advertise == found.data_path == "198.51.100.1"
 
 
 def test_listen_address_is_advertised() -> None:
     host = _host("eth0=192.0.2.1", "eth1=198.51.100.1")
-    assert resolve(listen="198.51.100.1", host=host).advertise == "198.51.100.1"
+    assert _resolve(listen="198.51.100.1", host=host).advertise == "198.51.100.1"
 
 
 def test_host_with_ipv6_only() -> None:
-    found = resolve(listen="[2001:db8::1]:2377", host=_host("eth0=2001:db8::1"))
+    found = _resolve(listen="[2001:db8::1]:2377", host=_host("eth0=2001:db8::1"))
     assert found.listen == "[2001:db8::1]:2377"
     assert found.advertise == "2001:db8::1"
 
@@ -85,7 +89,7 @@ def test_host_with_ipv6_only() -> None:
 )
 def test_error_contains_the_bad_address(options: dict[str, str], words: str) -> None:
     with pytest.raises(InvalidArgumentError, match=words.replace("[", r"\[")):
-        resolve(host=ONE, **options)
+        _resolve(host=ONE, **options)
 
 
 @pytest.mark.parametrize(
@@ -98,7 +102,7 @@ def test_error_contains_the_bad_address(options: dict[str, str], words: str) -> 
 )
 def test_ambiguous_address_must_be_given(host: list[HostAddress], words: str) -> None:
     with pytest.raises(PreconditionError, match=words) as error:
-        resolve(host=host)
+        _resolve(host=host)
     assert "--advertise-addr" in str(error.value)
 
 
@@ -130,10 +134,10 @@ def test_uplink_whose_name_resembles_a_container_interface(name):
         HostAddress(interface=name, ip=ip_address("192.0.2.1")),
         HostAddress(interface="br-0123456789ab", ip=ip_address("172.18.0.1")),
     ]
-    assert resolve(host=host).advertise == "192.0.2.1"
-    assert resolve(host=host, advertise="203.0.113.1").advertise_nat == "192.0.2.1"
+    assert _resolve(host=host).advertise == "192.0.2.1"
+    assert _resolve(host=host, advertise="203.0.113.1").advertise_nat == "192.0.2.1"
     host.append(HostAddress(interface="eth0", ip=ip_address("198.51.100.1")))
-    assert resolve(host=host).advertise == "198.51.100.1"
+    assert _resolve(host=host).advertise == "198.51.100.1"
     assert (
-        resolve(host=host, advertise="203.0.113.1", route=host[0].ip).advertise_nat == "192.0.2.1"
+        _resolve(host=host, advertise="203.0.113.1", route=host[0].ip).advertise_nat == "192.0.2.1"
     )

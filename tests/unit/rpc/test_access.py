@@ -28,7 +28,9 @@ def peer(role: Role | None, *, org: str = ORG, node: str = "n") -> PeerIdentity:
 def decide(
     access: Access, who: PeerIdentity, metadata: tuple[tuple[str, str | bytes], ...] = ()
 ) -> Caller:
-    return check_access(access, who, metadata, cluster_id=ORG, removed={"gone"})
+    return check_access(
+        access, who, metadata, cluster_id=ORG, removed={"gone"}, demoted=lambda *_: False
+    )
 
 
 @pytest.mark.parametrize(

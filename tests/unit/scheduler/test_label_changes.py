@@ -59,7 +59,7 @@ def web(world):
 def sent(world):
     """Return the running task as its node gets it."""
     (task,) = running(world)
-    feed = AssignmentFeed(task.node_id, service_of=world.store.view.services.get)
+    feed = AssignmentFeed(task.node_id, lambda _: None, service_of=world.store.view.services.get)
     return feed.complete([task], {}, 0).updates[0]
 
 
@@ -225,7 +225,7 @@ def test_the_tasks_of_a_removed_service_stop_with_its_last_grace():
     services = {"s": model.Service(id="s", spec=spec)}
     status = model.TaskStatus(state=model.TaskState.RUNNING)
     task = model.Task(id="t", service_id="s", node_id="n", status=status)
-    feed = AssignmentFeed("n", service_of=services.get)
+    feed = AssignmentFeed("n", lambda _: None, service_of=services.get)
     feed.complete([task], {}, 0)
     services.clear()
     feed.task_changed("t")
