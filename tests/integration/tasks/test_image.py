@@ -28,6 +28,7 @@ from agent.runtime.spec import CommandError, State
 from agent.session.events import SessionPhase
 from agent.status import StandaloneStatus
 from agent.tasks import lifecycle
+from agent.tasks.adoption import AdoptedContainer
 from agent.tasks.container import ContainerLostError, LogOptions, TaskContainer
 from agent.tasks.holdup import HoldupWatch
 from agent.tasks.host import ImageHost
@@ -40,7 +41,7 @@ from agent.tasks.timing import TaskTiming
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import PreconditionError, UnavailableError
 from swarm.keeper_protocol import EXITED
-from swarm.model import Task, TaskSpec, TaskState, TaskStatus, Version
+from swarm.model import ContainerStatus, Task, TaskSpec, TaskState, TaskStatus, Version
 
 
 def task(image: str = "nginx", **fields: Any) -> Task:
@@ -60,6 +61,7 @@ class FakeEngine:
         self.start_error = ""
         self.warnings: list[str] | None = None
         self.failing_inspections = 0
+        self.searches = 0
         self.container: dict[str, Any] = {}
         self.started_at = datetime.now(UTC)
         self.answering = asyncio.Event()
@@ -146,7 +148,11 @@ class FakeEngine:
     async def list(self, request: web.Request) -> web.Response:
         name, _, value = json.loads(request.query["filters"])["label"][0].partition("=")
         is_listed = self.container and self.container["Labels"].get(name) == value
-        return web.json_response([self.container] if is_listed else [])
+        self.searches += 1
+        if not is_listed:
+            return web.json_response([])
+        summary = {"State": self.container["State"]["Status"], "Names": ["/web.1"]}
+        return web.json_response([self.container | summary])
 
     async def describe(self, _: web.Request) -> web.Response:
         return web.json_response(self.info)
@@ -277,6 +283,19 @@ async def test_the_next_agent_finds_the_container(engine: FakeEngine, images: Im
     await again.stop(1.0)
     assert again.observed is not None
     assert again.observed.exit_code == 143
+
+
+@pytest.mark.parametrize("state", [State.RUNNING, State.EXITED, State.DEAD])
+async def test_a_listed_container_is_inspected_without_another_search(engine, images, state):
+    await started(ImageContainer(images, task()))
+    await images.found_tasks()
+    if state is State.EXITED:
+        engine.end(1)
+    elif state is State.DEAD:
+        engine.container = {}
+    status = TaskStatus(state=TaskState.RUNNING, container=ContainerStatus(container_id="c1"))
+    observed = await AdoptedContainer(images, replace(task(), status=status)).observe()
+    assert (observed.state, engine.searches) == (state, 1)
 
 
 async def test_containers_of_another_node_count_only_if_this_host_has_been_that_node(
@@ -677,7 +696,7 @@ async def test_a_task_is_held_up_if_its_engine_misses_the_end_of_its_process(
     monkeypatch.setattr("agent.tasks.holdup.NOTICE_SECONDS", 0.001)
     await images.engine.up()
     guard = OutageGuard(images, task())
-    watch = HoldupWatch(images.engine, StandaloneStatus())
+    watch = HoldupWatch(images.engine, str)
     first, restarted = [
         await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE) for _ in range(2)
     ]
