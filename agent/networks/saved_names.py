@@ -13,6 +13,7 @@ from agent.dns.names import Links, NameTable
 from agent.networks import service_names
 from agent.networks.attachment import Attachment, links_of
 from agent.networks.files import NetworkFiles
+from agent.networks.index import AttachmentIndex
 from agent.networks.lans import Lans, lan_files
 from agent.networks.network import LocalNetwork
 from agent.networks.records import limited_interface
@@ -50,7 +51,14 @@ def saved_names(run_dir: Path) -> Saved:
     for network in files.networks():
         with contextlib.suppress(SwarmError):
             cache = files.gossip_cache(network.id)
-            local = LocalNetwork(network, vtep=IPv4Address(0), cache=cache)  # names need no tunnel
+            local = LocalNetwork(
+                network,
+                vtep=IPv4Address(0),  # names need no tunnel
+                cache=cache,
+                routes_changed=lambda: None,
+                own_changed=lambda _: None,
+                index=AttachmentIndex(),
+            )
             names.set_network(local.id, local.name, ingress=network.spec.ingress)
             records.follow(names, local.endpoints)
             for attachment in attachments:

@@ -22,6 +22,7 @@ from support.waiting import until
 from agent.dataplane.model import ReconcileFailure
 from agent.gossip import MemberState
 from agent.networks import NetnsOwner
+from agent.networks.saved_names import saved_names
 from swarm.model import (
     TaskState,
 )
@@ -38,6 +39,7 @@ async def test_a_restart_changes_nothing(world: SampleNode) -> None:
         assert networks.attachments() == [before]
         await until(lambda: CONTAINER in fresh.dns.served)
         await until(lambda: "task2" in fresh.session.statuses)
+    assert saved_names(world.path).names.lookup([network().id], "api", "A")
     assert fresh.dataplane.wanted is not None
     assert [str(peer.ip) for peer in fresh.dataplane.wanted.peers] == ["10.0.1.9"]
     assert fresh.gossip.entries == world.gossip.entries
