@@ -68,7 +68,9 @@ async def connect(place: Place, target: Target) -> ConnectionFacts:
     except OSError as failure:
         number = failure.errno or 0  # negative if a name cannot be resolved
         error = os.strerror(number) if number > 0 else str(failure)
-    except (SwarmError, ValueError) as failure:  # ValueError: the name cannot be encoded
+    except UnicodeError:  # each version of Python has its own words for it
+        error = "not a valid hostname"
+    except (SwarmError, ValueError) as failure:
         error = str(failure)
     return ConnectionFacts(
         error=error,

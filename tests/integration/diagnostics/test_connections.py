@@ -33,7 +33,7 @@ async def test_echo_requests() -> None:
     [
         (Target(protocol="tcp", host="127.0.0.1", port=70_000), "70000 is not a port"),
         (Target(protocol="sctp", host="127.0.0.1"), "unknown protocol 'sctp'"),
-        (Target(protocol="tcp", host="a" * 300), "'idna' codec"),
+        (Target(protocol="tcp", host="a" * 300), "not a valid hostname"),
     ],
 )
 async def test_impossible_targets(target: Target, error: str) -> None:
