@@ -96,7 +96,7 @@ STATUS_BATCH = 64
 """Maximum number of task statuses in one request."""
 
 STATUS_DELAY = 0.5
-"""How long status updates are batched while many tasks are starting, in seconds.
+"""Seconds that a status waits if many tasks are starting, or the next is about to follow.
 
 Each request costs the managers a commit. The end of a task is always reported at once.
 """
@@ -557,11 +557,19 @@ class SessionCore:
         return self.phase is SessionPhase.ACTIVE and not self._sending and bool(self._unsent)
 
     def _statuses_can_wait(self) -> bool:
-        return (
-            len(self._starting) >= MANY_STARTING
-            and len(self._unsent) < STATUS_BATCH
-            and all(self._statuses[task].state <= TaskState.RUNNING for task in self._unsent)
-        )
+        if len(self._unsent) >= STATUS_BATCH:
+            return False
+        if len(self._starting) >= MANY_STARTING:
+            return all(self._statuses[task].state <= TaskState.RUNNING for task in self._unsent)
+        return all(map(self._is_transient, self._unsent))
+
+    def _is_transient(self, task_id: str) -> bool:
+        """Return whether a task's status is a step before its start that no manager waits for."""
+        state = self._statuses[task_id].state
+        if state is TaskState.READY:
+            task = self.assignments.tasks.get(task_id)
+            return task is not None and task.desired_state > TaskState.READY
+        return state < TaskState.READY
 
     def _send_statuses(self, *, is_due: bool = False) -> None:
         if not self._can_send or (not is_due and self._statuses_can_wait()):

@@ -613,6 +613,29 @@ class TestReports:
         (sent,) = self.reports(core)
         assert len(sent) == MANY_STARTING + 1
 
+    @pytest.mark.parametrize(
+        ("desired", "first_sent"),
+        [(TaskState.RUNNING, TaskState.STARTING), (TaskState.READY, TaskState.READY)],
+    )
+    def test_a_quick_preparation_takes_one_request(self, desired, first_sent) -> None:
+        core = opened()
+        tasks = {"t1": task(desired_state=desired)}
+        assigned = AssignmentsUpdate(complete=True, applies_to="", results_in="1", tasks=tasks)
+        core.on_assignments(core.epoch, assigned, 1.0)
+        for state in (TaskState.ACCEPTED, TaskState.PREPARING, TaskState.READY, TaskState.STARTING):
+            core.report("t1", TaskStatus(state=state))
+            core.tick(1.0)
+        assert self.reports(core) == [(("t1", TaskStatus(state=first_sent)),)]
+
+    def test_a_slow_preparation_is_reported(self) -> None:
+        core = opened()
+        preparing = TaskStatus(state=TaskState.PREPARING)
+        core.report("t1", preparing)
+        core.tick(1.0)
+        assert (self.reports(core), core.deadline()) == ([], 1.0 + STATUS_DELAY)
+        core.tick(core.deadline())
+        assert self.reports(core) == [(("t1", preparing),)]
+
     def test_statuses_are_sent_in_batches(self) -> None:
         core = opened()
         core.report("first", self.RUNNING)
