@@ -39,6 +39,7 @@ from agent.dataplane.plan.objects import (
 )
 from agent.dataplane.watch.container_monitor import MAX_SKIPS, ContainerMonitor
 from agent.dataplane.watch.sysctl_monitor import SysctlMonitor
+from agent.fastpath import uplink_name
 from agent.linux import rtnetlink
 from agent.linux.descriptors import lifted_if_plenty
 from agent.linux.netlink import (
@@ -134,6 +135,8 @@ _HOST_FILTERS: Final = {
 }
 _CONTAINER_LINK: Final = re.compile(r"veth.*|ov[0-9a-f]{12}")
 """The names of the engines' links to containers, and of ours until Docker moves them there."""
+_ROUTINE_LINK: Final = re.compile(f"{GATEWAY_BRIDGE}|{uplink_name('[0-9a-z]{12}')}")
+"""The names of links that change with each container or network, and only matter when down."""
 _MESH_LINK_SUBNETS: Final = (ip_network("169.254.6.0/24"), ip_network("fe80::/80"))
 
 
@@ -407,7 +410,7 @@ def _note_link(kind: int, body: bytes, notes: Notifications, *, on_host: bool) -
             notes.subjects.add(link.name)
         elif link.group == names.DEVICE_GROUP:
             notes.mtus[link.name] = link.mtu
-    elif went_down or (link.up and link.name != GATEWAY_BRIDGE):  # Its ports come and go.
+    elif went_down or (link.up and not _ROUTINE_LINK.fullmatch(link.name)):
         notes.links.add(link.name)
         notes.subjects.add(Topic.CONFIGURATION)
 

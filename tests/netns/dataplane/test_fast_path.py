@@ -519,6 +519,19 @@ def test_an_engines_bridge_is_a_peer(world: Overlay, network: Any) -> None:
 
 
 @long
+def test_a_new_uplink_causes_no_check_of_the_host(site: FastPathNodes, network: Any) -> None:
+    def changed_links() -> set[str]:
+        return site.one.in_worker(dataplanes.changed_host_links)
+
+    other = network(2)
+    uplink = uplink_name(other.id[:12])
+    site.one.plane.put_network(other)
+    assert uplink not in changed_links()
+    site.one.sh(f"ip link set {uplink} down")
+    assert uplink in changed_links()
+
+
+@long
 def test_it_outlives_the_last_outbound_interface(site: FastPathNodes) -> None:
     """The host's interfaces are then deleted as a group."""
     site.world.attach(site.one, site.net, "10.0.1.9/24", out=True)

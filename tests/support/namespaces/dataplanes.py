@@ -195,6 +195,13 @@ def plane_changes() -> Any:
     return suspects.networks, suspects.topics
 
 
+def changed_host_links(node: Any) -> set[str]:
+    """Return the host's links whose notifications since the last call need a check."""
+    from agent.dataplane.names import HOST_SCOPE
+
+    return node.kernel.notifications()[HOST_SCOPE].links
+
+
 def plane_gone() -> list[str]:
     """Return the endpoints that were reported as gone."""
     return list(planes[-1].gone)
