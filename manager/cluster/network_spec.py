@@ -214,8 +214,14 @@ def _check_overlay_options(spec: NetworkSpec) -> None:
     _check_unknown_options(options)
     check_values(options, Place.NETWORK_OPTION)
     parse_options(options)  # rejects conflicting options
+    check_mtu(options, has_ipv6=spec.ipv6_enabled)
+    bridging.check_spec(spec)
+
+
+def check_mtu(options: Mapping[str, str], *, has_ipv6: bool) -> None:
+    """Validate the MTU among an overlay network's driver options, if there is one."""
     if text := options.get(MTU_OPTION, ""):
-        ip_version = 6 if spec.ipv6_enabled else 4
+        ip_version = 6 if has_ipv6 else 4
         minimum = MIN_MTU[ip_version]
         mtu = int(text) if text.isascii() and text.isdigit() and len(text) < 6 else -1
         if mtu and not minimum <= mtu <= MAX_MTU:
@@ -223,7 +229,6 @@ def _check_overlay_options(spec: NetworkSpec) -> None:
                 f"{MTU_OPTION}={text:.20} is not a valid underlay MTU: specify a number of bytes in"
                 f" {minimum}-{MAX_MTU}, or omit the option to detect it"
             )
-    bridging.check_spec(spec)
 
 
 def _check_unknown_options(options: Mapping[str, str]) -> None:

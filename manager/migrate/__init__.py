@@ -7,6 +7,7 @@ libraries. Docker's files are never modified. Start reading in ``__main__``, whi
 - ``wal``: the framing and the checksums of the log;
 - ``docker_state``: snapshot and log, applied to get the swarm's objects;
 - ``convert``: validates the objects and adds them to Overswarm's store;
+- ``network_defaults``: adds dockerd's default options to the networks;
 - ``unfinished``: keeps restart delays, and explains updates in progress;
 - ``report``: builds the output of ``swarm migrate check``.
 

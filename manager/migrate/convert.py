@@ -28,6 +28,7 @@ from manager.cluster.network_spec import (
 from manager.cluster.secrets import check_file
 from manager.cluster.service_spec import check_service_spec, service_networks
 from manager.cluster.services import ACTIVE, PAUSED, update_service
+from manager.migrate import network_defaults
 from manager.migrate.bridging import Bridging
 from manager.migrate.docker_state import DockerState
 from manager.migrate.report import Finding, hostname_of
@@ -110,7 +111,7 @@ def convert(
     """Convert a Docker swarm's state. ``now`` is in nanoseconds since the epoch.
 
     ``drained`` are the IDs of tasks that the migration has stopped. They are replaced, whatever
-    their restart condition. ``networks`` helps to decide which networks stay bridged.
+    their restart condition. ``networks`` helps to decide the networks' kinds and options.
 
     Raises:
         WireError: the state is malformed, or lacks the cluster or its manager.
@@ -135,10 +136,12 @@ class _Conversion:
     def run(self, choice: NetworkChoice) -> Converted:
         # Convert each kind of object after the kinds that it refers to.
         for message in self._messages(TableId.CLUSTER):
+            network_defaults.apply_to_cluster(message, choice.defaults)
             self._add(TableId.CLUSTER, message, self._check_cluster)
         users = map(self._messages, (TableId.NODE, TableId.SERVICE, TableId.TASK))
         bridging = Bridging(choice, self._docker.node_id, *users)
         for message in self._messages(TableId.NETWORK):
+            self._findings += network_defaults.apply_to_network(message, choice.defaults)
             self._findings += bridging.decide(message)
             self._add_network(message)
         self._findings += bridging.unknown_names()

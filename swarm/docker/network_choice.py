@@ -1,4 +1,4 @@
-"""The input from which a migration decides which of Docker's networks stay bridged."""
+"""The input from which a migration decides the kind and the options of Docker's networks."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ class NetworkChoice:
         admins: this host's standalone containers with ``NET_ADMIN``, by network. None if the engine
             was not asked.
         is_final: the decision has been announced, so no other network may become bridged.
+        defaults: the options that the engine adds to overlay networks (``default-network-opts``).
     """
 
     bridged: tuple[str, ...] = ()
     routed: tuple[str, ...] = ()
     admins: Mapping[str, tuple[str, ...]] | None = field(default=None, hash=False)
     is_final: bool = False
+    defaults: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 def has_net_admin(added: Iterable[str], dropped: Iterable[str]) -> bool:

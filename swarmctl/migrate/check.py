@@ -13,7 +13,7 @@ from swarm.errors import PermissionDeniedError, PreconditionError
 from swarm.reports.migration import Code, Loss
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.local.firewall import check_firewall
-from swarmctl.migrate import bridging, engine_settings, network_ids, probes
+from swarmctl.migrate import bridging, engine_settings, network_defaults, network_ids, probes
 from swarmctl.migrate.converter import Output, Report, convert
 from swarmctl.migrate.docker import Docker, hostname, manager_addresses
 from swarmctl.migrate.dockerd import is_mount_point
@@ -91,7 +91,8 @@ def check_swarm(
             late_advice = "if it has moved, constrain the service to this node"
             finding |= {"Severity": "warning", "LateAdvice": late_advice}
         findings.append(finding)
-    return _concluded(report | {"Findings": findings, "Plan": list(announce(plan))})
+    lines = [*announce(plan), *network_defaults.announce(plan.networks.defaults)]
+    return _concluded(report | {"Findings": findings, "Plan": lines})
 
 
 def check_host(rehearsal: Rehearsal, plan: Plan) -> Report:
@@ -105,6 +106,7 @@ def check_host(rehearsal: Rehearsal, plan: Plan) -> Report:
         findings += _rehearse(rehearsal, NodeWorkload.FromString(data), report["Bridged"])
         networks = engine_workload(docker).networks.networks
         findings += bridging.unmet_needs(networks, plan.networks, is_taken_over=False)
+        findings += _default_options(docker, plan, None)
         findings += _host_changes(docker, plan)
     else:
         findings += check_worker(rehearsal, plan)["Findings"]
@@ -123,8 +125,21 @@ def check_worker(rehearsal: Rehearsal, plan: Plan) -> Report:
     findings += bridging.unmet_needs(
         workload.networks.networks, plan.networks, is_taken_over=described is not None
     )
+    findings += _default_options(rehearsal.docker, plan, described)
     findings += _host_changes(rehearsal.docker, plan)
     return _concluded({"Findings": findings})
+
+
+def _default_options(
+    docker: Docker, plan: Plan, workload: NodeWorkload | None
+) -> Iterator[Finding]:
+    """Judge this host's ``default-network-opts``. ``workload`` is None before the takeover."""
+    defaults = plan.networks.defaults
+    if workload is None:
+        node = Subject.of_engine(docker.call("GET", "/info"))
+        return network_defaults.before_takeover(node, defaults)
+    copies = network_defaults.engine_options(docker)
+    return network_defaults.after_takeover(workload.networks.networks, copies, defaults)
 
 
 def _rehearse(

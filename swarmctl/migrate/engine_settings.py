@@ -13,12 +13,11 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from swarm.contract import DOCKER_SOCKET, ENCRYPTED_OPTION, RUN_DIR, TASK_LABEL
-from swarm.docker.network_options import is_overlay_option
+from swarm.contract import DOCKER_SOCKET, RUN_DIR, TASK_LABEL
 from swarm.docker.process import setting
 from swarm.errors import HostError
 from swarm.reports.migration import Code, Loss
-from swarmctl.migrate import plain_docker
+from swarmctl.migrate import network_defaults, plain_docker
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.dockerd import Dockerd
 from swarmctl.migrate.findings import Finding, Subject
@@ -57,6 +56,7 @@ def findings(docker: Docker, plan: Plan) -> Iterator[Finding]:
     try:
         dockerd = Dockerd(docker)
         yield from judge_settings(info, dockerd.proc)
+        yield from network_defaults.judge_configured(node, dockerd.proc, plan.networks.defaults)
         for address in dockerd.listeners():
             is_local = address.startswith("/")
             if not (is_local and docker.is_own_socket(address)):
@@ -94,29 +94,6 @@ def judge_settings(info: Mapping[str, Any], proc: Path) -> Iterator[Finding]:
         if setting(proc, key):
             problem = f"Docker's setting {key} will no longer cover the swarm"
             yield node.warning(Code.ENGINE_SETTING, problem, advice)
-    for key, value in _overlay_defaults(proc).items():
-        problem = f"overlay networks will not get the option {key} from default-network-opts"
-        advice = f"create those that need it again, with --opt {key}={value}"
-        if key == ENCRYPTED_OPTION and info["Swarm"].get("Nodes") != 1:
-            problem += (
-                ". On networks that were created without it, including ingress, this node will"
-                " send unencrypted traffic, which the nodes on Docker drop"
-            )
-        if is_overlay_option(key):
-            loss = Loss.ENCRYPTION if key == ENCRYPTED_OPTION else None
-            yield node.warning(Code.ENGINE_SETTING, problem, advice, loss)
-
-
-def _overlay_defaults(proc: Path) -> dict[str, str]:
-    """Return the options that the engine adds to overlay networks. Managers do not store them."""
-    options: dict[str, str] = {}
-    for entry in setting(proc, "default-network-opts", "default-network-opt"):
-        if isinstance(entry, dict) and isinstance(entry.get("overlay"), dict):
-            options |= entry["overlay"]
-        elif isinstance(entry, str) and entry.startswith("overlay="):
-            key, _, value = entry.removeprefix("overlay=").partition("=")
-            options[key] = value
-    return options
 
 
 def extra_access(socket_path: Path) -> str:

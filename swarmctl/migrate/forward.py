@@ -17,6 +17,7 @@ from swarmctl.migrate import (
     adoption,
     attached,
     bridging,
+    network_defaults,
     plain_docker,
     socket_holders,
     stopped,
@@ -156,7 +157,8 @@ def _prepare(
             plan.before = attempt.before
             plan.drains = True
     host.progress.step("What will happen on this host")
-    for line in announce(plan):
+    carried = plan.networks.defaults if record.manager else {}
+    for line in (*announce(plan), *network_defaults.announce(carried)):
         host.progress.detail(line)
     host.journal.save_plan(plan)
     host.journal.save(record)

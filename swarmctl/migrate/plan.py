@@ -19,6 +19,7 @@ from swarmctl.migrate import (
     attached,
     bridging,
     inventory,
+    network_defaults,
     network_ids,
     plain_docker,
     probes,
@@ -43,7 +44,9 @@ def make_plan(docker: Docker, *, drain: bool, networks: NetworkChoice) -> Plan:
     containers = inventory.read_containers(docker, sockets)
     before = Inventory(containers=containers, plain_docker=plain_docker.sees(docker))
     plan = Plan(before=before, drains=drain, redirects_socket=plain_docker.can_redirect(docker))
-    plan.networks = bridging.complete(networks, docker)
+    plan.networks = replace(
+        bridging.complete(networks, docker), defaults=network_defaults.in_effect(docker)
+    )
     dropped = attached.dropped_on_leave(docker)
     is_affected = any(dropped & container.networks.keys() for container in containers)
     modes = network_ids.modes_by_id(docker)

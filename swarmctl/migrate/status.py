@@ -34,6 +34,7 @@ def host_status(rehearsal: Rehearsal, *, drain: bool, networks: NetworkChoice) -
             "Ready": True,
             "Findings": [],
             "Plan": [],
+            "NetworkDefaults": dict(journal.load_plan().networks.defaults),
         }
     require_active(swarm)
     node_id = swarm["NodeID"]
@@ -47,4 +48,4 @@ def host_status(rehearsal: Rehearsal, *, drain: bool, networks: NetworkChoice) -
     else:
         report = check_host(rehearsal, plan)
     progress = {"NodeID": node_id, "TakesOver": takes_over, "Started": started, "Finished": False}
-    return report | progress
+    return report | progress | {"NetworkDefaults": dict(plan.networks.defaults)}

@@ -15,12 +15,18 @@ from functools import partial
 from typing import Any, Final
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.contract import AGENT_VERSION_LABEL, CERTIFICATES, LAYER2_OPTION, TASK_LABEL
+from swarm.contract import (
+    AGENT_VERSION_LABEL,
+    CERTIFICATES,
+    ENCRYPTED_OPTION,
+    LAYER2_OPTION,
+    TASK_LABEL,
+)
 from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError, PreconditionError, SwarmError, UnimplementedError
 from swarm.identity.certs import CertificateError, verify_chain
 from swarm.identity.keystore import CERT_FILE, ROOT_FILE
-from swarm.model import NodeRole
+from swarm.model import Node, NodeRole
 from swarm.settings.allowlists import effective_key
 from swarm.timing import LEAVE_CALL_TIMEOUT
 from swarm.util.files import read_texts
@@ -258,12 +264,16 @@ def _swarm_losses(host: Host, record: Record, plan: Plan, *, force: bool) -> lis
             "the other managers would keep running alongside Docker's: first run 'swarm node demote"
             f" {' '.join(sorted(map(name_of, managers)))}'"
         )
+    lines = _lost_defaults(plan, others, force=force)
     if not record.inventory:
-        return ["all changes since the takeover, which was interrupted; they cannot be listed"]
+        return [
+            *lines,
+            "all changes since the takeover, which was interrupted; they cannot be listed",
+        ]
     if own_id != record.node_id:  # The swarm was restored. Docker continues as the earlier node.
         now["node"].pop(own_id, None)
         now["node"][record.node_id] = record.inventory["node"][record.node_id]
-    lines = lost_changes(record.inventory, now)
+    lines += lost_changes(record.inventory, now)
     for name in plan.bridged:
         lines.append(
             f"network {name} loses {LAYER2_OPTION}: broadcast and added addresses stop crossing"
@@ -283,6 +293,21 @@ def _swarm_losses(host: Host, record: Record, plan: Plan, *, force: bool) -> lis
         for node in others
         if runs_our_agent(node) and node.id in record.inventory["node"]
     ]
+
+
+def _lost_defaults(plan: Plan, others: list[Node], *, force: bool) -> list[str]:
+    """List the default network options that our other agents lose under Docker's managers.
+
+    Without ``force``, raises PreconditionError if that would end encryption.
+    """
+    names = ", ".join(sorted(name_of(node) for node in others if runs_our_agent(node)))
+    lost = sorted(plan.networks.defaults) if names else []
+    if ENCRYPTED_OPTION in lost and not force:
+        raise PreconditionError(
+            f"networks that only default-network-opts encrypts would be unencrypted on {names}:"
+            " first run 'swarm migrate undo' there, or use --force"
+        )
+    return [f"networks on {names} lose the option {key} from default-network-opts" for key in lost]
 
 
 def _prepare_swarm(host: Host, record: Record, *, force: bool) -> None:

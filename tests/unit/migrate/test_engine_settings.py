@@ -8,6 +8,7 @@ from swarm.docker.process import setting
 from swarm.docker.reloads import configured_pools, lost_on_reload
 from swarm.errors import HostError
 from swarmctl.migrate.engine_settings import extra_access, judge_plugins, judge_settings
+from swarmctl.migrate.network_defaults import configured
 from swarmctl.migrate.network_ids import name_of
 
 HIDDEN = {"DefaultAddressPools": [{"Base": "invalid Prefix", "Size": 24}]}
@@ -71,7 +72,6 @@ def test_hidden_pools_are_read_from_the_configuration(dockerd, settings):
         ({"dns": ["::1"], "default-network-opts": {"bridge": {"encrypted": ""}}}, 2, None, []),
         ("", 1, ["opa"], ["warning api-access"]),
         ({"metrics-addr": "127.0.0.1:9323"}, 1, None, ["warning engine-setting"]),
-        ("--default-network-opt overlay=encrypted=true", 1, None, ["warning engine-setting"]),
     ],
 )
 def test_settings_that_stop_applying_are_announced(dockerd, settings, nodes, plugins, expected):
@@ -82,16 +82,19 @@ def test_settings_that_stop_applying_are_announced(dockerd, settings, nodes, plu
     }
     findings = [*judge_plugins(info), *judge_settings(info, dockerd(settings))]
     losses = [finding["Loss"] for finding in findings if "Loss" in finding]
-    assert losses == ["authorization"] * bool(plugins) + ["encryption"] * ("overlay=" in settings)
+    assert losses == ["authorization"] * bool(plugins)
     assert [f"{finding['Severity']} {finding['Code']}" for finding in findings] == expected
 
 
-@pytest.mark.parametrize("swarm", [{"NodeID": "manager", "Nodes": 2}, {"NodeID": "worker"}])
-def test_encryption_by_default_is_announced_but_not_refused(dockerd, swarm):
-    proc = dockerd({"default-network-opts": {"overlay": {"encrypted": ""}}})
-    (finding,) = judge_settings({"Name": "h1", "Swarm": swarm, "Plugins": {}}, proc)
-    assert finding["Severity"] == "warning"
-    assert "unencrypted traffic" in finding["Problem"]
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "--default-network-opt overlay=encrypted=true --default-network-opt=bridge=a=b",
+        {"default-network-opts": {"overlay": {"encrypted": "true"}, "bridge": {"a": "b"}}},
+    ],
+)
+def test_default_network_options_are_read_in_both_spellings(dockerd, settings):
+    assert configured(dockerd(settings)) == {"encrypted": "true"}
 
 
 def test_a_socket_that_is_open_to_all_is_announced(tmp_path):

@@ -83,3 +83,16 @@
   vars:
     overswarm_swarm: "{{ hostvars[groups.overswarm_first[0]].overswarm_status }}"
     overswarm_roles: "{{ overswarm_swarm.Nodes | items2dict(key_name='ID', value_name='Role') }}"
+
+- name: Stop unless the takeover keeps this host's default encryption
+  ansible.builtin.assert:
+    that: "'encrypted' in hostvars[groups.overswarm_first[0]].overswarm_status.NetworkDefaults | default({})"
+    fail_msg: >-
+      This host encrypts overlay networks through default-network-opts, but {{ groups.overswarm_first[0] }},
+      which takes the swarm over, does not. Add that setting there and restart Docker, or accept
+      unencrypted networks by adding encryption to the list overswarm_accepted_losses.
+    quiet: true
+  when:
+    - "'encrypted' in overswarm_status.NetworkDefaults | default({})"
+    - "'encryption' not in overswarm_accepted_losses"
+    - not overswarm_status.Started
