@@ -9,10 +9,11 @@ because ``journal`` records its progress. ``docs/start/migrate.md`` describes th
 - ``takeover`` has the steps for a Docker manager, ``worker`` those for any other node, and ``host``
   the steps that they share. ``converter`` runs :mod:`manager.migrate` to convert Docker's state.
 - ``bridging`` finds the containers for which a network should stay bridged, and ``additions``
-  carries their routes over.
+  carries their routes over. ``network_defaults`` reads dockerd's default options for networks.
 - ``adoption``, ``dockerd`` and ``leftovers`` end swarm mode without stopping the tasks.
   ``stopped`` keeps that from starting other containers. ``launch`` predicts Docker's next command
-  line, ``trial`` tries it out, and ``starts`` runs it.
+  line, and ``options`` its settings. ``storage`` checks that they lead to the same data, ``trial``
+  tries them out, and ``starts`` starts Docker.
 - ``attached`` reconnects standalone containers, with ``network_ids`` for those that give an ID.
 - ``plain_docker`` redirects Docker's socket, and ``socket_holders`` restarts its users.
 - ``pauses`` keeps the tasks on other nodes in place.

@@ -35,7 +35,9 @@ from swarm.linux import systemd
 from swarm.util.files import replace_file
 from swarmctl.migrate.docker import CALL_TIMEOUT, Docker
 from swarmctl.migrate.launch import Launch, WouldNotStartError, next_launch
+from swarmctl.migrate.options import Options
 from swarmctl.migrate.starts import DirectStart, Start, UnitStart
+from swarmctl.migrate.storage import Storage
 from swarmctl.migrate.trial import try_start
 
 LIVE_RESTORE: Final = "live-restore"
@@ -110,6 +112,10 @@ class Dockerd:
         path = os.path.realpath(self.proc / "cwd" / name)
         return Config(path=path, original=_read(path))
 
+    def next_options(self) -> Options:
+        """Return the settings with which dockerd will start next."""
+        return Options(self._next.arguments, parse_settings(self.config().original))
+
     def pinned_settings(self) -> dict[str, Any]:
         """Return the settings that dockerd derives too late for the containers that it restores.
 
@@ -167,20 +173,24 @@ class Dockerd:
             yield f"{config.path} cannot be replaced"
 
     def try_edits(self) -> str:
-        """Check a configuration that has changed since the start. Raises WouldNotStartError.
+        """Check that Docker would start again with its containers. Raises WouldNotStartError.
 
-        Returns the reason if it could not be checked, and "" otherwise.
+        Returns the reason if an edited configuration could not be checked, and "" otherwise.
         """
         launch = self._next
         config = self.config()
-        settings = parse_settings(config.original)
-        named = [launch.flag(key) or settings.get(key) for key in _FILE_SETTINGS]
+        options = self.next_options()
+        options.settings[LIVE_RESTORE] = True
+        storage = Storage(self._docker.call("GET", "/info"), self.root, launch, options)
+        with _errors("find Docker's data"):  # first, because a trial sets userns-remap up
+            storage.check(self._docker.containers())
+        named = map(options.value, _FILE_SETTINGS)
         link = launch.flag("config-file") or DEFAULT_CONFIG
-        paths = [config.path, link, *launch.files, *map(str, filter(None, named))]
-        if launch.arguments == self._running.arguments and not any(map(self._has_changed, paths)):
+        paths = [config.path, link, *launch.files, *filter(None, named)]
+        if launch.is_like(self._running) and not any(map(self._has_changed, paths)):
             return ""
         try:
-            try_start(self._docker, self.proc, launch, settings | {LIVE_RESTORE: True})
+            try_start(self._docker, self.proc, launch, options, storage.next_driver())
         except WouldNotStartError:
             raise
         except (HostError, OSError) as error:

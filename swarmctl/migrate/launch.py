@@ -18,6 +18,9 @@ from swarm.linux import systemd
 _OWN_DROP_IN: Final = "lib/systemd/system/*.d/10-overswarm.conf"
 """The file that our package adds to Docker's unit. It only sets priorities."""
 
+DRIVER_VARIABLE: Final = "DOCKER_DRIVER"
+"""The environment variable that overrides ``storage-driver``."""
+
 _ASSIGNMENT: Final = re.compile(
     r"""^[ \t]*(\w+)[ \t]*=[ \t]*(?:"((?:[^"\\]|\\.)*)"|'([^']*)'|(.*))""", re.MULTILINE
 )
@@ -57,6 +60,11 @@ class Launch:
             directory=(proc / "cwd").readlink(),
         )
 
+    def is_like(self, other: Launch) -> bool:
+        """Return whether two launches give dockerd the same settings."""
+        drivers = {launch.environment.get(DRIVER_VARIABLE, "") for launch in (self, other)}
+        return self.arguments == other.arguments and len(drivers) == 1
+
     def flag(self, name: str) -> str:
         return next(flag_values(self.arguments, name), "")
 
@@ -86,7 +94,10 @@ def next_launch(name: str, running: Launch) -> Launch:
     if not Path(program).resolve().name.startswith("dockerd") or _is_script(program):
         return replace(launch, wrapper=program)
     arguments = tuple(expand(words[1:], variables))
-    return replace(launch, program=Path(program).resolve(), arguments=arguments)
+    environment = {**launch.environment, DRIVER_VARIABLE: variables.get(DRIVER_VARIABLE, "")}
+    return replace(
+        launch, program=Path(program).resolve(), arguments=arguments, environment=environment
+    )
 
 
 def parse_environment(text: str) -> dict[str, str]:

@@ -15,18 +15,18 @@ import re
 import socket
 import subprocess
 import tempfile
-from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
-from swarm.docker.process import flag_values, without_flag
 from swarm.docker.reloads import release_of
 from swarm.errors import HostError, UnavailableError
 from swarm.linux.peers import below
 from swarmctl.migrate.docker import Docker
-from swarmctl.migrate.launch import Launch, WouldNotStartError
+from swarmctl.migrate.launch import DRIVER_VARIABLE, Launch, WouldNotStartError
+from swarmctl.migrate.options import Options
+from swarmctl.migrate.storage import Location
 
 TRIAL_SECONDS: Final = 120
 """Time after which a second engine that has neither started nor failed is killed."""
@@ -50,65 +50,43 @@ _ISOLATION: Final = (
     """,
     *("sh", str(TRIAL_SECONDS)),
 )
-_HOST_VARIABLES: Final = ("LISTEN_", "NOTIFY_SOCKET", "DBUS_", "DOCKER_TMPDIR")
+_HOST_VARIABLES: Final = ("LISTEN_", "NOTIFY_SOCKET", "DBUS_", "DOCKER_TMPDIR", DRIVER_VARIABLE)
 _POOL_DRIVERS: Final = ("btrfs", "devicemapper", "zfs")
 """Storage drivers that change more than their directory."""
 _PLUGIN_DIRS: Final = ("/run/docker/plugins", "/etc/docker/plugins", "/usr/lib/docker/plugins")
-_LISTS: Final = ("hosts", "authorization-plugins", "storage-opts", "log-opts")
-"""Settings whose flags are in the singular."""
 _NOISE: Final = re.compile(r"""level"?[=:]"?(trace|debug|info|warn|error)|^Usage:|^(See|Run) '""")
 
 
-class _Options:
-    """dockerd's settings, each of which may be on the command line, in the file or in both."""
-
-    def __init__(self, arguments: Sequence[str], settings: Mapping[str, Any]) -> None:
-        self.arguments = list(arguments)
-        self.settings = dict(settings)
-
-    def values(self, key: str) -> list[str]:
-        value = self.settings.get(key) or []
-        in_file = value if isinstance(value, list) else [value]
-        return [*flag_values(self.arguments, _flag(key)), *map(str, in_file)]
-
-    def value(self, key: str) -> str:
-        return next(reversed(self.values(key)), "")
-
-    def put(self, key: str, value: str = "") -> None:
-        """Replace a setting, or remove it if there is no value."""
-        others = without_flag(self.arguments, _flag(key))
-        if key in self.settings and others != self.arguments:
-            raise WouldNotStartError(f"{key} is set both on the command line and in the file")
-        self.settings.pop(key, None)
-        self.arguments = [f"--{_flag(key)}={value}", *others] if value else others
-
-
-def try_start(docker: Docker, proc: Path, launch: Launch, settings: Mapping[str, Any]) -> None:
+def try_start(docker: Docker, proc: Path, launch: Launch, options: Options, driver: str) -> None:
     """Check that a launch with these settings would bring the engine in ``proc`` back.
+
+    ``driver`` is the storage driver that the real data would select, or empty if none.
 
     Raises:
         WouldNotStartError: it would not.
         HostError, OSError: no second engine can run on this host, so that remains unknown.
     """
     info = docker.call("GET", "/info")
-    options = _Options(launch.arguments, settings)
-    _check_storage(options, info)  # First, because even a validation sets userns-remap up.
     if release_of(info["ServerVersion"]) >= _VALIDATES:
         _validate(launch)
+    options.put("graph")
+    stand_in = "native" if options.feature("containerd-snapshotter") else "vfs"
+    if driver in _POOL_DRIVERS:
+        options.put("storage-opts")
+    options.put("storage-driver", stand_in if driver in _POOL_DRIVERS else driver)
     _check_host(options, proc)
     _leave_out_plugins(options, docker, proc)
     root = Path(info["DockerRootDir"])
     try:
-        driver = _start(launch, options, root)
+        probed = _start(launch, options, root)
     except WouldNotStartError as error:
-        minimal = _Options(["--storage-driver=vfs", "--bridge=none", "--iptables=false"], {})
+        minimal = Options(["--storage-driver=vfs", "--bridge=none", "--iptables=false"], {})
         try:
             _start(launch, minimal, root)
         except WouldNotStartError as second:
             raise HostError(f"a second dockerd cannot run here: {second.reason}") from error
         raise
-    if info["Driver"] not in {driver, *_POOL_DRIVERS}:
-        raise _loses_containers("the storage driver", info["Driver"], driver)
+    Location("the storage driver", info["Driver"], driver or probed).require_same()
 
 
 def last_error(output: str) -> str:
@@ -119,10 +97,6 @@ def last_error(output: str) -> str:
     if starts:
         messages = messages[messages.index(starts[-1]) :]
     return " ".join(dict.fromkeys(messages))[:MAX_QUOTED]
-
-
-def _flag(key: str) -> str:
-    return key.removesuffix("s") if key in _LISTS else key
 
 
 def _validate(launch: Launch) -> None:
@@ -137,31 +111,7 @@ def _validate(launch: Launch) -> None:
         raise WouldNotStartError(last_error(result.stderr.decode(errors="replace")))
 
 
-def _loses_containers(subject: str, old: str, new: str) -> WouldNotStartError:
-    return WouldNotStartError(f"{subject} changes from {old} to {new}, which hides the containers")
-
-
-def _check_storage(options: _Options, info: Mapping[str, Any]) -> None:
-    """Check that Docker would use the same data, and choose the second engine's storage driver."""
-    is_remapped = "name=userns" in (info.get("SecurityOptions") or ())
-    if bool(remap := options.value("userns-remap")) != is_remapped:
-        raise _loses_containers("userns-remap", "on" if is_remapped else "off", remap or "off")
-    root = Path(info["DockerRootDir"])
-    old = root.parent if is_remapped else root
-    new = options.value("data-root") or options.value("graph") or "/var/lib/docker"
-    if Path(new).resolve() != old.resolve():
-        raise _loses_containers("data-root", str(old), new)
-    options.put("graph")
-    driver = options.value("storage-driver") or info["Driver"]
-    if driver in _POOL_DRIVERS or info["Driver"] in _POOL_DRIVERS:
-        if driver != info["Driver"]:
-            raise _loses_containers("the storage driver", info["Driver"], driver)
-        options.put("storage-opts")
-        driver = "vfs"
-    options.put("storage-driver", driver)
-
-
-def _check_host(options: _Options, proc: Path) -> None:
+def _check_host(options: Options, proc: Path) -> None:
     """Check and remove the settings that name the host's addresses, sockets and bridges."""
     for host in options.values("hosts"):
         if not host.startswith(("unix://", "fd://")):
@@ -204,7 +154,7 @@ def _holds_port(proc: Path, port: int) -> bool:
     return False
 
 
-def _leave_out_plugins(options: _Options, docker: Docker, proc: Path) -> None:
+def _leave_out_plugins(options: Options, docker: Docker, proc: Path) -> None:
     """Remove the settings that name an installed plugin, which the second engine lacks."""
     installed = set()
     for plugin in docker.call("GET", "/plugins") or ():
@@ -220,7 +170,7 @@ def _leave_out_plugins(options: _Options, docker: Docker, proc: Path) -> None:
         options.put("log-opts")
 
 
-def _start(launch: Launch, options: _Options, root: Path) -> str:
+def _start(launch: Launch, options: Options, root: Path) -> str:
     """Run a second engine in a directory below ``root``, and return its storage driver."""
     environment = {
         name: value

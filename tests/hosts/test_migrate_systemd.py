@@ -31,7 +31,10 @@ DROP_IN = "/etc/systemd/system/docker.service.d/edit.conf"
 COMMAND = "[Service]\nExecStart=\nExecStart=/usr/sbin/dockerd -H fd://"
 BROKEN_EDITS = (
     (CONFIG, '{"log-opts": {"max-size": "10m", "max-files": "3"}}', "max-files"),
-    (CONFIG, '{"storage-driver": "overlay3"}', "driver not supported"),
+    (CONFIG, '{"storage-driver": "overlay3"}', "to overlay3"),
+    (CONFIG, '{"containerd-namespace": "other"}', "from moby to other"),
+    (CONFIG, '{"exec-root": "/run/other"}', "from /run/docker to /run/other"),
+    (DROP_IN, "[Service]\nEnvironment=DOCKER_DRIVER=btrfs", "to btrfs"),
     (CONFIG, '{"hosts": ["unix:///run/docker.sock"]}', "hosts is set both"),
     (CONFIG, '{"data-root": "/srv/docker"}', "hides the containers"),
     ("/etc/default/docker", 'DOCKER_OPTS="--default-runtime nvidia"', "nvidia"),

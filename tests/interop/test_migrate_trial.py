@@ -7,6 +7,9 @@ import json
 import pytest
 from support.docker.docker_swarm import docker_swarm
 
+from swarm.contract import MTU_OPTION
+from swarmctl.lab import engine as lab_engine
+
 pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.release, pytest.mark.timeout(900)]
 
 BROKEN = {
@@ -38,3 +41,88 @@ def test_broken_edits_are_refused_and_a_valid_one_is_migrated() -> None:
         path.write_text(json.dumps(original | VALID))
         assert "it is unknown" not in swarm.migrate("m1")
         assert swarm.containers() == containers
+
+
+@pytest.fixture
+def start_with(monkeypatch):
+    """Return a function that gives later engines settings in their file, and no storage flags."""
+    if int(lab_engine.installed_version().partition(".")[0]) != 28:
+        pytest.skip("needs the defaults of Docker 28")
+    prepare = lab_engine._prepare_storage
+
+    def configure(settings):
+        def prepare_file(program, data):
+            prepare(program, data)
+            data.with_name("daemon.json").write_text(json.dumps(settings))
+            return ()
+
+        monkeypatch.setattr(lab_engine, "_prepare_storage", prepare_file)
+
+    return configure
+
+
+CONTAINERD = {"features": {"containerd-snapshotter": True}}
+NAMESPACE = {"containerd-namespace": "other"}
+VFS = {"storage-driver": "vfs"}
+
+
+@pytest.mark.parametrize(
+    ("settings", "harmful", "harmless"),
+    [
+        (
+            {},
+            {
+                "the image store": CONTAINERD,
+                "the storage driver": VFS,
+                "containerd-namespace": NAMESPACE,
+                "containerd": {"containerd": "/run/other.sock"},
+            },
+            {"storage-driver": "overlay2", "features": {"containerd-snapshotter": False}},
+        ),
+        (
+            CONTAINERD | NAMESPACE,
+            {"the image store": NAMESPACE, "containerd-namespace": CONTAINERD},
+            CONTAINERD | NAMESPACE | {"storage-driver": "overlayfs"},
+        ),
+        (VFS, {"the storage driver": {}}, VFS | {"containerd-namespace": "moby"}),
+        ({"storage-driver": "overlay2"}, {}, {}),
+    ],
+    ids=["defaults", "containerd", "vfs", "overlay2"],
+)
+def test_only_edits_that_hide_the_containers_are_refused(start_with, settings, harmful, harmless):
+    start_with(settings)
+    with docker_swarm("store", managers=("m1",)) as swarm:
+        swarm.service("web")
+        swarm.await_tasks(web=1)
+        containers = swarm.containers()
+        path = swarm["m1"].folder / "daemon.json"
+        for subject, edited in harmful.items():
+            path.write_text(json.dumps(edited))
+            assert f"({subject} changes from" in swarm.migrate("m1", status=2)
+        path.write_text(json.dumps(harmless))
+        assert "it is unknown" not in swarm.migrate("m1")
+        assert swarm.containers() == containers
+        assert lab_engine.IMAGE in swarm["m1"].docker("images")
+
+
+def test_the_default_network_options_in_effect_count_and_not_the_edited_ones(start_with):
+    start_with({"default-network-opts": {"overlay": {MTU_OPTION: "1300"}}})
+    with docker_swarm("mtu", managers=("m1",), workers=("w1",), daemons=("m1", "w1")) as swarm:
+        for name in ("used", "unused"):
+            swarm["m1"].docker("network", "create", "-d", "overlay", name)
+        swarm.service("web", "--network=used", "--mode=global")
+        swarm.await_tasks(web=2)
+        edited = {"default-network-opts": {"overlay": {"encrypted": ""}}}
+        (swarm["m1"].folder / "daemon.json").write_text(json.dumps(edited))
+        status = json.loads(swarm.swarm("w1", "migrate", "status", "--format=json").stdout)
+        assert status["NetworkDefaults"] == {MTU_OPTION: "1300"}
+        assert "carried over only if the manager" in str(status["Findings"])
+
+        assert "will not get the option encrypted" in swarm.migrate("m1")
+        assert "options on this host change" not in swarm.migrate("w1")
+        for network in json.loads(swarm.ours("network", "inspect", "used", "unused", "ingress")):
+            assert network["Options"][MTU_OPTION] == "1300"
+            assert "encrypted" not in network["Options"]
+        for host, task in swarm.running("web"):
+            assert "mtu 1250" in swarm[host].run_in(task, "ip", "link").stdout
+        assert f"on w1 lose the option {MTU_OPTION}" in swarm.migrate("m1", "undo", status=1)
