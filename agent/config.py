@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from agent.dataplane.model import check_outbound_pools
 from swarm.contract import DAEMON_CONFIG, RUN_DIR, SOCKET_GROUP, STATE_DIR, SWARM_CONFIG
+from swarm.docker.tls_files import TlsFiles
 from swarm.errors import InvalidArgumentError
 from swarm.net.sockets import split_target
 from swarm.process.log import LEVELS
@@ -41,6 +42,9 @@ class Options:
     metrics_addr: str = ""
     api_addr: str = ""
     api_name: tuple[str, ...] = ()
+    api_tlscacert: Path | None = None
+    api_tlscert: Path | None = None
+    api_tlskey: Path | None = None
     share: tuple[Path, ...] = ()
     engine: Path | None = None
     replace_docker_socket: bool = False
@@ -58,6 +62,13 @@ class Options:
     def node_name(self) -> str:
         """The ``hostname`` option if it is set, or else the host's current name."""
         return self.hostname or socket.gethostname()
+
+    @property
+    def api_tls(self) -> TlsFiles | None:
+        """The operator's own TLS files for ``api_addr``, if there are any."""
+        if self.api_tlscacert and self.api_tlscert and self.api_tlskey:
+            return TlsFiles(self.api_tlscacert, self.api_tlscert, self.api_tlskey)
+        return None
 
 
 _DEFAULTS: Final = {
@@ -126,13 +137,15 @@ def _lease(text: str) -> float:
     )
 
 
-_PATHS: Final = ("state-dir", "run-dir", "share", "engine")
+_TLS_KEYS: Final = ("api-tlscacert", "api-tlscert", "api-tlskey")
+_PATHS: Final = ("state-dir", "run-dir", "share", "engine", *_TLS_KEYS)
 _CONVERTERS: Final[Mapping[str, Callable[[str], object]]] = {
     "state-dir": Path,
     "run-dir": Path,
     "gossip-timing": _one_of("lan", "local"),
     "metrics-addr": _address,
     "api-addr": _address,
+    **dict.fromkeys(_TLS_KEYS, lambda text: Path(text).absolute()),
     "share": _directory,
     "engine": lambda text: Path(text.removeprefix("unix://")).absolute(),
     "outbound-pool": _pool,
@@ -161,6 +174,7 @@ def load(flags: argparse.Namespace) -> Options:
 
     Raises:
         InvalidArgumentError: a flag or the file is invalid; the message names the flag or the line.
+        HostError: with ``--validate``, a TLS file is unusable. That does not stop a daemon.
     """
     path = flags.config or Path(os.environ.get(SWARM_CONFIG) or DAEMON_CONFIG)
     values = read_file(path) if flags.config or os.path.lexists(path) else {}
@@ -171,7 +185,15 @@ def load(flags: argparse.Namespace) -> Options:
                 values[key] = _convert(key, given)
             except InvalidArgumentError as error:
                 raise InvalidArgumentError(f"--{key}: {error}") from error
-    return Options(**{key.replace("-", "_"): value for key, value in values.items()})
+    missing = [key for key in _TLS_KEYS if key not in values]
+    if 0 < len(missing) < len(_TLS_KEYS):
+        raise InvalidArgumentError(
+            f"the API's own TLS files are incomplete: set {' and '.join(missing)} too"
+        )
+    options = Options(**{key.replace("-", "_"): value for key, value in values.items()})
+    if flags.validate and options.api_tls:
+        options.api_tls.load()
+    return options
 
 
 def read_file(path: Path) -> dict[str, Any]:

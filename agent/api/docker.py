@@ -30,7 +30,7 @@ from agent.lifecycle import processes
 from agent.lifecycle.api_process import ApiProcess
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET, EXEC_STREAMS_DIRECTORY
 from swarm.errors import HostError
-from swarm.net.sockets import listen_tcp, listen_unix, split_target
+from swarm.net.sockets import listen_dual_stack, listen_tcp, listen_unix, split_target
 from swarm.util.backoff import Backoff
 
 GROUP: Final = "docker"
@@ -74,6 +74,11 @@ class DockerSocket:
             self._command += ["--engine", str(path)]
         if options.api_name and not options.api_addr:
             log.warning("api.name.ignored", reason="api-name has no effect without api-addr")
+        self._tls = options.api_tls
+        if self._tls and not options.api_addr:
+            log.warning("api.tls.ignored", reason="api-tlscert has no effect without api-addr")
+        elif self._tls and options.api_name:
+            log.warning("api.name.ignored", reason="api-name has no effect with api-tlscert")
         for name in options.api_name:
             self._command += ["--name", name]
         self._command += ["--log-level", options.log_level]
@@ -134,13 +139,15 @@ class DockerSocket:
             command = [*self._command, "--listen-fd", str(self._listener.fileno())]
             if self._remote is not None:
                 try:
-                    (remote,) = listen_tcp(*self._remote)
+                    remote = self._listen_remotely(*self._remote)
                 except HostError as error:
                     log.warning("engineapi.remote.unavailable", reason=str(error))
                 else:
                     stack.callback(remote.close)
                     descriptors.append(remote.fileno())
                     command += ["--tls-fd", str(remote.fileno())]
+                    if self._tls:
+                        command += ["--tls-files", *map(str, self._tls)]
             await self._serve(command, descriptors)
 
     async def _serve(self, command: Sequence[str], descriptors: Sequence[int]) -> None:
@@ -157,6 +164,12 @@ class DockerSocket:
                 reason = str(error)
             log.warning("engineapi.failed", reason=reason, retry_in=backoff.pause)
             await asyncio.sleep(backoff.failed())
+
+    def _listen_remotely(self, host: str, port: int) -> socket.socket:
+        if self._tls:  # The port replaces dockerd's, so it must reach the same clients.
+            return listen_dual_stack(host, port)
+        (listener,) = listen_tcp(host, port)
+        return listener
 
     def _listen(self) -> socket.socket:
         with contextlib.suppress(OSError):

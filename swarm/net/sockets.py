@@ -16,6 +16,8 @@ from swarm.linux import ipv6
 from swarm.util.files import private_directory as private_directory  # noqa: PLC0414  # was public here
 from swarm.util.ip import MAX_CONTROL_PACKET
 
+WILDCARDS: Final = ("0.0.0.0", "::")
+
 BACKLOG: Final = 512
 MAX_UNIX_PATH: Final = 107
 """Maximum length of a unix socket path: the size of ``sun_path`` minus the terminating NUL."""
@@ -98,14 +100,25 @@ def listen_tcp(host: str, port: int) -> list[socket.socket]:
         raise
 
 
-def _listen_tcp(host: str, port: int) -> socket.socket:
+def listen_dual_stack(host: str, port: int) -> socket.socket:
+    """Listen as Go programs do: either wildcard address stands for both IP versions.
+
+    Raises:
+        HostError: the address cannot be bound.
+    """
+    if host in WILDCARDS:
+        host = "::" if ipv6.kernel_has_ipv6() else "0.0.0.0"
+    return _listen_tcp(host, port, is_ipv6_only=False)
+
+
+def _listen_tcp(host: str, port: int, *, is_ipv6_only: bool = True) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener: socket.socket | None = None
     try:
         listener = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, is_ipv6_only)
         limit_segments(listener)
         listener.bind((host, port))
         listener.listen(BACKLOG)

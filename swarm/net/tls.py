@@ -152,7 +152,7 @@ def check_server(
         CertificateError: it is not one of our managers.
     """
     try:
-        chain = _received_chain(session)
+        chain = list(map(x509.load_der_x509_certificate, peer_chain(session, is_verified=False)))
         verify_chain(pem_of(chain), credentials.root_pem, now)
         names = chain[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (ValueError, x509.ExtensionNotFound) as error:
@@ -161,14 +161,14 @@ def check_server(
         raise CertificateError(f"the certificate is not for {server_name}", CertFault.WRONG_NAME)
 
 
-def _received_chain(session: Any) -> list[x509.Certificate]:
-    if hasattr(session, "get_unverified_chain"):  # Python 3.13
-        chain = session.get_unverified_chain()
-    else:
-        encoding_der = 2  # _ssl.ENCODING_DER
-        certs = session._sslobj.get_unverified_chain() or ()  # noqa: SLF001
-        chain = [cert.public_bytes(encoding_der) for cert in certs]
-    return [x509.load_der_x509_certificate(der) for der in chain]
+def peer_chain(session: Any, *, is_verified: bool) -> list[bytes]:
+    """Return a peer's certificates in DER format: as it sent them, or as verified up to a CA."""
+    method = "get_verified_chain" if is_verified else "get_unverified_chain"
+    if hasattr(session, method):  # Python 3.13
+        return list(getattr(session, method)())
+    encoding_der = 2  # _ssl.ENCODING_DER
+    certs = getattr(session._sslobj, method)() or ()  # noqa: SLF001
+    return [cert.public_bytes(encoding_der) for cert in certs]
 
 
 # Failures

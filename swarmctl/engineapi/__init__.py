@@ -4,7 +4,8 @@ A separate process (``python -m swarmctl.engineapi``) serves ``docker.sock``. It
 about the swarm and proxies all others to the host's engine. Start reading at ``routes``, which
 lists the requests that are handled here. Each layer imports only those below it:
 
-- ``process`` and ``server`` accept connections. ``remote`` adds TLS, ``access`` restricts
+- ``process`` and ``server`` accept connections. ``remote`` and ``remote_listener`` add TLS,
+  ``access`` restricts
   read-only clients, ``page`` serves the web UI, and ``execs`` reports streams that were cut.
 - ``handlers`` has one module for each group of routes.
 - ``networking`` and ``specs`` have the logic that handlers share.

@@ -27,6 +27,7 @@ def main() -> int:
     parser.add_argument("--engine", type=Path, action="append", default=[])
     parser.add_argument("--listen-fd", type=int, required=True, help="descriptor of the socket")
     parser.add_argument("--tls-fd", type=int, help="descriptor of the socket for remote clients")
+    parser.add_argument("--tls-files", type=Path, nargs=3, default=(), help="CA, certificate, key")
     parser.add_argument("--name", action="append", default=[], help="for the server's certificate")
     parser.add_argument("--log-level", choices=LEVELS, default="info")
     options = parser.parse_args()
@@ -38,6 +39,7 @@ def main() -> int:
         options.engine,
         remote=None if options.tls_fd is None else socket.socket(fileno=options.tls_fd),
         names=options.name,
+        tls_files=options.tls_files,
     )
     pid_path = options.daemon.with_name(API_PID_FILE)
     retired_path = pid_path.with_name(RETIRED_API_PID_FILE.format(pid=os.getpid()))

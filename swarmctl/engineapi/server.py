@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -48,6 +48,7 @@ class ApiServer:
         engines: possible sockets of the host's engine.
         remote: the TCP socket for clients with a certificate, if remote access is enabled.
         names: additional names at which remote clients reach this host.
+        tls_files: the operator's own CA, certificate and key for remote clients, if any.
     """
 
     def __init__(
@@ -58,10 +59,12 @@ class ApiServer:
         *,
         remote: socket.socket | None = None,
         names: Collection[str] = (),
+        tls_files: Sequence[Path] = (),
     ) -> None:
         self._listener = listener
         self._remote = remote
         self._names = names
+        self._tls_files = tls_files
         self._daemon = daemon
         self._engines = engines
         self._path = Path(listener.getsockname())
@@ -92,7 +95,9 @@ class ApiServer:
             if self._remote is not None:
                 from swarmctl.engineapi.remote import RemoteAccess  # TLS takes time to load
 
-                access = RemoteAccess(self._remote, daemon, connections, self._names)
+                access = RemoteAccess(
+                    self._remote, daemon, connections, self._names, self._tls_files
+                )
                 spawn(access.run())
 
             async def serve() -> None:

@@ -5,7 +5,8 @@ because ``journal`` records its progress. ``docs/start/migrate.md`` describes th
 
 - ``check``, ``status`` and ``plan`` examine the host without changing it. ``rehearsal`` runs
   :mod:`agent.rehearsal`, which tries the host's networks and tasks. ``engine_settings`` examines
-  dockerd's settings and listeners, and ``findings`` builds the results.
+  dockerd's settings and listeners, ``tls_port`` says how to move its TLS port, and ``findings``
+  builds the results.
 - ``takeover`` has the steps for a Docker manager, ``worker`` those for any other node, and ``host``
   the steps that they share. ``converter`` runs :mod:`manager.migrate` to convert Docker's state.
 - ``bridging`` finds the containers for which a network should stay bridged, and ``additions``

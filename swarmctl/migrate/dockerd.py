@@ -108,13 +108,13 @@ class Dockerd:
 
     def config(self) -> Config:
         """Return the configuration file that dockerd will read when it starts next."""
-        name = self._next.flag("config-file") or DEFAULT_CONFIG
+        name = self.next_launch.flag("config-file") or DEFAULT_CONFIG
         path = os.path.realpath(self.proc / "cwd" / name)
         return Config(path=path, original=_read(path))
 
     def next_options(self) -> Options:
         """Return the settings with which dockerd will start next."""
-        return Options(self._next.arguments, parse_settings(self.config().original))
+        return Options(self.next_launch.arguments, parse_settings(self.config().original))
 
     def pinned_settings(self) -> dict[str, Any]:
         """Return the settings that dockerd derives too late for the containers that it restores.
@@ -160,7 +160,7 @@ class Dockerd:
             parent = self._parent()
             if parent in _SUPERVISORS:
                 yield f"Docker is run by {parent}, not by systemd"
-        if any(argument.startswith(f"--{LIVE_RESTORE}") for argument in self._next.arguments):
+        if any(argument.startswith(f"--{LIVE_RESTORE}") for argument in self.next_launch.arguments):
             yield f"Docker's command line sets --{LIVE_RESTORE}"
         try:
             config = self.config()
@@ -177,7 +177,7 @@ class Dockerd:
 
         Returns the reason if an edited configuration could not be checked, and "" otherwise.
         """
-        launch = self._next
+        launch = self.next_launch
         config = self.config()
         options = self.next_options()
         options.settings[LIVE_RESTORE] = True
@@ -201,7 +201,7 @@ class Dockerd:
 
     def edited_files(self) -> list[str]:
         """Return the configuration and unit files that have changed since dockerd started."""
-        paths = [self.config().path, *self._next.files]
+        paths = [self.config().path, *self.next_launch.files]
         return [path for path in paths if Path(path).exists() and self._has_changed(path)]
 
     def _has_changed(self, name: str) -> bool:
@@ -213,14 +213,24 @@ class Dockerd:
         return path.exists()  # The setting pidfile has changed.
 
     @cached_property
-    def _next(self) -> Launch:
+    def next_launch(self) -> Launch:
+        """The command line and the environment with which dockerd will start next."""
         with _errors("read Docker's unit"):
             return next_launch(self.unit, self._running) if self.unit else self._running
 
-    def listeners(self) -> list[str]:
-        """Return the addresses of the engine's API: paths of sockets, and ``tcp://`` URLs."""
+    def socket_files(self) -> list[str]:
+        """Return the files of the socket units that start dockerd."""
+        units = _show(self.unit, "TriggeredBy").split() if self.unit else []
+        return [path for unit in units for path in _show(unit, "FragmentPath,DropInPaths").split()]
+
+    def listeners(self, options: Options | None = None) -> list[str]:
+        """Return the addresses of the engine's API: paths of sockets, and ``tcp://`` URLs.
+
+        ``options`` replace those of the running process.
+        """
         with _errors("read Docker's configuration"):
-            hosts = list(map(str, setting(self.proc, "hosts", "host")))
+            values = options.values("hosts") if options else setting(self.proc, "hosts", "host")
+        hosts = list(map(str, values))
         if self.unit and any(host.startswith("fd://") for host in hosts):
             for unit in _show(self.unit, "TriggeredBy").split():
                 hosts += re.findall(r"(\S+) \(Stream\)", _show(unit, "Listen"))

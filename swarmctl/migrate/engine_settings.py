@@ -17,19 +17,15 @@ from swarm.contract import DOCKER_SOCKET, RUN_DIR, TASK_LABEL
 from swarm.docker.process import setting
 from swarm.errors import HostError
 from swarm.reports.migration import Code, Loss
-from swarmctl.migrate import network_defaults, plain_docker
+from swarmctl.migrate import network_defaults, plain_docker, tls_port
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.dockerd import Dockerd
 from swarmctl.migrate.findings import Finding, Subject
 from swarmctl.migrate.journal import Plan
+from swarmctl.migrate.plan import migrate_command
 
 _OUR_SOCKET: Final = f"{RUN_DIR}/{DOCKER_SOCKET}"
 _OUR_GROUPS: Final = ("root", "docker", "swarm")
-_REMOTE_ADVICE: Final = (
-    "let the swarm's clients connect over SSH; or set api-addr to another port in"
-    " /etc/swarm/daemon.toml, restart the daemon, and give each client a certificate from"
-    " 'swarm client-cert create --docker full NAME'"
-)
 _OWN_TIMING: Final = "nothing: Overswarm's managers have their own timing"
 _ENGINE_ONLY: Final = {
     "metrics-addr": "scrape the metrics of Overswarm's daemon too",
@@ -58,20 +54,19 @@ def findings(docker: Docker, plan: Plan) -> Iterator[Finding]:
         yield from judge_settings(info, dockerd.proc)
         yield from network_defaults.judge_configured(node, dockerd.proc, plan.networks.defaults)
         for address in dockerd.listeners():
-            is_local = address.startswith("/")
-            if not (is_local and docker.is_own_socket(address)):
+            if address.startswith("/") and not docker.is_own_socket(address):
                 problem = f"Docker's API on {address} will serve the engine, but not the swarm"
-                advice = (
-                    f"let the swarm's clients use {_OUR_SOCKET}" if is_local else _REMOTE_ADVICE
-                )
+                advice = f"let the swarm's clients use {_OUR_SOCKET}"
                 yield node.warning(Code.API_ACCESS, problem, advice)
+        command = migrate_command(plan.networks, drain=plan.drains)
+        yield from tls_port.findings(info, dockerd, command, restarts_engine=plan.adopts)
         for path in dockerd.edited_files() if plan.adopts else ():
             problem = f"{path} has changed since Docker started, and the migration applies it"
             advice = "check that its current content is meant to take effect"
             yield node.warning(Code.ENGINE_SETTING, problem, advice)
     except (HostError, OSError) as error:
         problem = f"Docker's settings were not checked: {error}"
-        advice = f"if Docker listens on a TCP port, {_REMOTE_ADVICE}"
+        advice = f"if Docker listens on a TCP port, {tls_port.REMOTE_ADVICE}"
         yield node.warning(Code.ENGINE_SETTING, problem, advice)
 
 

@@ -46,6 +46,11 @@ class Subject(NamedTuple):
         return finding | {"Loss": loss} if loss else finding
 
 
+def steps_of(finding: Finding) -> list[str]:
+    """Return the shell commands that belong to a finding's advice."""
+    return finding.get("Steps", "").splitlines()
+
+
 def late_warning(finding: Finding) -> str:
     """Describe a finding for a migration that goes ahead, with advice that still helps then."""
     advice = finding.get("LateAdvice", finding["Advice"])

@@ -26,7 +26,6 @@ from swarmctl.migrate import (
 )
 from swarmctl.migrate.check import CheckFailedError, check_worker, require_active
 from swarmctl.migrate.docker import manager_addresses
-from swarmctl.migrate.findings import late_warning
 from swarmctl.migrate.host import Host, new_record
 from swarmctl.migrate.inventory import Promise
 from swarmctl.migrate.journal import Plan, Record
@@ -143,8 +142,7 @@ def _prepare(
         report = check_worker(rehearsal, plan)
         if not report["Ready"]:
             raise CheckFailedError(report)
-        for finding in report["Findings"]:
-            host.progress.warn(late_warning(finding))
+        host.warn_of(report["Findings"])
     plan.before = with_answers(host.docker, plan, swarm["NodeAddr"], host.progress.warn)
     if earlier is not None and earlier.node_id == record.node_id:
         # Keep the original values: an interrupted attempt may have changed them in Docker.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol
@@ -17,6 +17,7 @@ from swarm.identity.certs import certificates_untrusted, identity_of
 from swarm.identity.keystore import CERT_FILE
 from swarm.util.files import read_json, read_texts
 from swarmctl.migrate.docker import Docker
+from swarmctl.migrate.findings import Finding, late_warning, steps_of
 from swarmctl.migrate.journal import Journal, Record
 
 POLL_SECONDS: Final = 0.5
@@ -83,6 +84,13 @@ class Host:
                 self.progress.detail(f"waiting for {text}")
                 shown = text
             time.sleep(pause)
+
+    def warn_of(self, findings: Iterable[Finding]) -> None:
+        """Show the findings of a migration that goes ahead."""
+        for finding in findings:
+            self.progress.warn(late_warning(finding))
+            for step in steps_of(finding):
+                self.progress.detail(step)
 
     @property
     def enter_timeout(self) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Final
@@ -135,6 +136,16 @@ def _open_paths(
         names = ", ".join(sorted(silent))
         warn(f"these networks carry no ping to other nodes, and cannot be verified: {names}")
     return answering
+
+
+def migrate_command(networks: NetworkChoice, *, drain: bool) -> str:
+    """Return the command that migrates this host with the options that were checked."""
+    words = ["swarm", "migrate", *(["--drain"] if drain else [])]
+    for name in networks.bridged:
+        words += ["--bridged", name]
+    for name in networks.routed:
+        words += ["--routed", name]
+    return shlex.join(words)
 
 
 def announce(plan: Plan) -> Iterator[str]:

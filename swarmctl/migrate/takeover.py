@@ -24,7 +24,6 @@ from swarmctl.migrate.changes import inventory
 from swarmctl.migrate.check import CheckFailedError, check_files, check_swarm
 from swarmctl.migrate.converter import Report, convert
 from swarmctl.migrate.docker import hostname
-from swarmctl.migrate.findings import late_warning
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.inventory import docker_tasks, our_tasks
 from swarmctl.migrate.journal import Plan, Record
@@ -41,8 +40,7 @@ def check(host: Host, record: Record, plan: Plan, rehearsal: Rehearsal, *, force
     """Check the swarm and add its running tasks to the plan. Raises CheckFailedError."""
     host.progress.step("Checking the swarm")
     report = _require_ready(check_swarm(rehearsal, host.unlock_key, plan, force=force))
-    for finding in report["Findings"]:
-        host.progress.warn(late_warning(finding))
+    host.warn_of(report["Findings"])
     running, elsewhere = docker_tasks(host.docker, record.node_id)
     plan.before = replace(plan.before, running=running, elsewhere=elsewhere)
     return report

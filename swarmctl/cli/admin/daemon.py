@@ -47,6 +47,9 @@ _UNIT: Final = "swarm.service"
     metavar="IP:PORT",
 )
 @repeatable("--api-name", "Additional name or address for that API's certificate", "NAME")
+@option("--api-tlscacert", "Your own CA, whose clients get full access to that API", metavar="FILE")
+@option("--api-tlscert", "Your own server certificate for that API", metavar="FILE")
+@option("--api-tlskey", "Private key of that certificate", metavar="FILE")
 @option("--hostname", "Name of this node (default: the host's name)")
 @repeatable("--share", "Directory that containers can read, besides /usr and /opt", type=_SHARED)
 @option(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import json
 import os
-import shlex
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,7 +14,6 @@ from typing import Any, BinaryIO, Final, NoReturn
 import click
 
 from swarm.client import connect
-from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.process.log import configure
@@ -34,9 +32,10 @@ from swarmctl.migrate.check import (
 )
 from swarmctl.migrate.converter import Report
 from swarmctl.migrate.docker import Docker, manager_addresses
+from swarmctl.migrate.findings import steps_of
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.journal import Journal, Record
-from swarmctl.migrate.plan import announce, make_plan
+from swarmctl.migrate.plan import announce, make_plan, migrate_command
 from swarmctl.migrate.rehearsal import Rehearsal
 from swarmctl.migrate.status import host_status
 from swarmctl.migrate.undo import undo as undo_migration
@@ -207,7 +206,7 @@ def check(
     if form == "json":
         click.echo(json.dumps(report, indent=2))
     else:
-        _print_report(report, _command(networks, drain=drain))
+        _print_report(report, migrate_command(networks, drain=drain))
     return 0 if report["Ready"] else NOT_READY
 
 
@@ -370,16 +369,6 @@ def _key_source(file: BinaryIO | None) -> Callable[[], str]:
     return unlock_key
 
 
-def _command(networks: NetworkChoice, *, drain: bool) -> str:
-    """Return the command that migrates this host with the options that were checked."""
-    words = ["swarm", "migrate", *(["--drain"] if drain else [])]
-    for name in networks.bridged:
-        words += ["--bridged", name]
-    for name in networks.routed:
-        words += ["--routed", name]
-    return shlex.join(words)
-
-
 def _print_report(report: Report, command: str) -> None:
     others = _print_swarm(report) if "Counts" in report else []
     _print_findings(report)
@@ -420,6 +409,8 @@ def _print_findings(report: Report) -> None:
     for finding in report["Findings"]:
         click.echo(printable("{Severity}: {Kind} {Name}: {Problem}".format_map(finding)))
         click.echo(f"  What to do: {printable(finding['Advice'])}\n")
+        if steps := steps_of(finding):
+            click.echo("".join(f"    {printable(step)}\n" for step in steps))
 
 
 def _print_steps(steps: list[tuple[str, str, str]]) -> None:

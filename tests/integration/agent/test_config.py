@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from support.docker.operator_ca import OperatorCa
 
 from agent import config
-from swarm.errors import InvalidArgumentError
+from swarm.docker.tls_files import MAX_FILE_SIZE
+from swarm.errors import HostError, InvalidArgumentError
 from swarmctl.cli.admin.daemon import daemon, docker_socket
 
 TEXT = """\
@@ -144,3 +146,27 @@ def test_docker_socket_changes_only_its_key(file):
     result = CliRunner().invoke(docker_socket, ["off"])
     assert "Restart the daemon" in result.output
     assert file.read_text() == TEXT.replace("true", "false")
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "error"),
+    [
+        ("tlscacert", lambda: b"", "must contain CA certificates"),
+        ("tlscacert", lambda: bytes(MAX_FILE_SIZE + 1), "larger than 1 MiB"),
+        ("tlscert", lambda: OperatorCa().pem, "key values mismatch"),
+        ("tlskey", lambda: b"-----BEGIN ENCRYPTED PRIVATE KEY-----", "without a passphrase"),
+    ],
+)
+def test_a_bad_tls_file_fails_the_validation_but_not_the_start(file, load, name, content, error):
+    files = OperatorCa().write_server_files(file.parent)
+    file.write_text("".join(f'api-{key} = "{path}"\n' for key, path in files._asdict().items()))
+    assert load("--validate").api_tls == files
+    getattr(files, name).write_bytes(content())
+    assert load().api_tls == files
+    with pytest.raises(HostError, match=error):
+        load("--validate")
+
+
+def test_there_is_no_tls_port_without_a_ca_for_its_clients(file, load):
+    with pytest.raises(InvalidArgumentError, match="set api-tlscacert too"):
+        load("--api-tlscert=cert.pem", "--api-tlskey=key.pem")

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from support.docker.operator_ca import OperatorCa
 
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
@@ -18,7 +19,7 @@ from swarm.contract import DOCKER_SOCKET
 from swarm.identity.authority import new_key_and_csr
 from swarm.net.sockets import listen_tcp, listen_unix
 from swarm.net.tls import load_cert_chain
-from swarmctl.engineapi import remote
+from swarmctl.engineapi import remote, remote_listener
 from swarmctl.engineapi.server import ApiServer
 from swarmctl.engineapi.upstream.daemon import Daemon
 
@@ -26,7 +27,12 @@ Ask = Callable[..., Any]
 
 
 @pytest.fixture
-async def port(swarm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
+def tls_files():
+    return ()
+
+
+@pytest.fixture
+async def port(swarm: Any, tls_files, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
     """The API of a manager. There is no daemon, so nobody else can say that this is one."""
 
     async def info(_: Daemon, **__: float) -> local_pb2.InfoResponse:
@@ -37,7 +43,13 @@ async def port(swarm: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int
     socket = swarm.daemon_socket
     (listener,) = listen_tcp("127.0.0.1", 0)
     port: int = listener.getsockname()[1]
-    server = ApiServer(listen_unix(socket.with_name(DOCKER_SOCKET)), socket, [], remote=listener)
+    server = ApiServer(
+        listen_unix(socket.with_name(DOCKER_SOCKET)),
+        socket,
+        [],
+        remote=listener,
+        tls_files=tls_files,
+    )
     running = asyncio.create_task(server.run())
     yield port
     running.cancel()
@@ -132,7 +144,7 @@ async def test_an_open_connection_ends_with_its_certificate(swarm, port, end, mo
         assert await reader.read() == b""
     else:
         future = SimpleNamespace(now=lambda _: datetime(2999, 1, 1, tzinfo=UTC))
-        monkeypatch.setattr(remote, "datetime", future)
+        monkeypatch.setattr(remote_listener, "datetime", future)
         writer.write(ping)
         assert (await reader.read()).startswith(b"HTTP/1.1 403")
     writer.close()
@@ -189,3 +201,59 @@ async def test_access_is_one_of_two(swarm: Any, code_of: Any) -> None:
         stub = ClientCertificatesStub(swarm.local)
         code, text = await code_of(stub.CreateClientCertificate(request))
         assert (code, "'read-only' or 'full'" in text) == ("INVALID_ARGUMENT", True)
+
+
+class TestWithTheOperatorsFiles:
+    READ = "GET /nodes HTTP/1.1"
+    WRITE = "POST /networks/create HTTP/1.1"
+    ADMITTED = "got EOF while reading request body"
+
+    @pytest.fixture
+    def ca(self):
+        return OperatorCa()
+
+    @pytest.fixture
+    def tls_files(self, ca, tmp_path, monkeypatch):
+        monkeypatch.setattr(remote, "SWARM_SECONDS", 60)
+        monkeypatch.setattr(remote, "RETRY_SECONDS", 0.05)
+        return ca.write_server_files(tmp_path)
+
+    async def test_dockerds_rules_decide_who_gets_in(self, port, ca, tls_files):
+        listed = OperatorCa(parent=OperatorCa())
+        tls_files.tlscacert.write_bytes("# Büro\n".encode() + ca.pem + listed.pem)
+        for pem in (ca.issue(), ca.issue(purpose=None), OperatorCa(ca).issue(), listed.issue()):
+            assert self.ADMITTED in await ask(port, ca.client(pem), f"{self.WRITE}\r\nOrigin: x")
+        for pem in (None, OperatorCa().issue(), ca.issue(days=-1), ca.issue(purpose="server")):
+            with pytest.raises(OSError, match=r"alert|reset"):
+                await ask(port, ca.client(pem), self.READ)
+
+    @pytest.mark.parametrize("is_shared", [False, True])
+    async def test_the_swarms_certificates_keep_their_limits(
+        self, swarm, port, ca, tls_files, is_shared
+    ):
+        reader = await certificate(swarm, "reader", docker="read-only")
+        deployer = await certificate(swarm, "deployer", deploy=True)
+        if is_shared:
+            (root,) = reader.get_ca_certs(binary_form=True)
+            tls_files.tlscacert.write_text(ssl.DER_cert_to_PEM_cert(root))
+        for context in (reader, deployer):
+            context.load_verify_locations(cadata=ca.pem.decode())
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        assert (await ask(port, reader, self.READ)).startswith("HTTP/1.1 200")
+        assert "read-only" in await ask(port, reader, self.WRITE)
+        assert "does not grant access" in await ask(port, deployer, self.READ)
+
+    async def test_a_worker_serves_them_too(self, port, ca, monkeypatch):
+        async def info(_, **__):
+            return local_pb2.InfoResponse(node_id="w1")
+
+        monkeypatch.setattr(Daemon, "info", info)
+        answer = await ask(port, ca.client(ca.issue()), "HEAD /_ping HTTP/1.1")
+        assert answer.startswith("HTTP/1.1 200")
+
+    async def test_the_port_is_closed_while_a_file_is_missing(self, port, ca, tls_files):
+        aside = tls_files.tlskey.rename(tls_files.tlskey.with_suffix(".aside"))
+        with pytest.raises(ConnectionError):
+            await ask(port, ca.client(ca.issue()), self.READ)
+        aside.rename(tls_files.tlskey)
+        assert self.ADMITTED in await ask(port, ca.client(ca.issue()), self.WRITE)

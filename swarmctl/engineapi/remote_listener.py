@@ -1,0 +1,247 @@
+"""Decrypts the connections of remote clients, and authorises each of their requests.
+
+A certificate from ``swarm client-cert create --docker`` has the rights that the swarm gave it. For
+read-only clients and browsers, only requests built by :mod:`swarmctl.engineapi.access` are passed
+on. Any other certificate from the operator's own CA has full access, as it has on dockerd.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Container, Coroutine
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import structlog
+from cryptography import x509
+
+from swarm.api.docker.swarmkit import objects_pb2
+from swarm.docker.tls_files import authorities
+from swarm.identity.certs import CertificateError, Credentials, Identity, Role, identity_of
+from swarm.net.listener import CloseReason, ListenerLimits, TlsListener
+from swarm.net.relay import CLOSE_TIMEOUT, RelayConnection, TlsConnection, relay
+from swarm.net.tls import peer_chain
+from swarmctl.engineapi.access import reading_request
+from swarmctl.engineapi.errors import RefusedError
+from swarmctl.engineapi.transport.connection import Connections
+from swarmctl.engineapi.transport.exchange import Exchange, format_refusal
+from swarmctl.engineapi.transport.streams import Stream
+
+LEAVE_SECONDS: Final = 10.0
+"""How long a client that has made this node leave its swarm stays connected for the response."""
+
+_LIMITS: Final = ListenerLimits(member=256)
+_REVOKED: Final = "this certificate was revoked, or is not for clients"
+_EXPIRED: Final = "this certificate has expired: create another with 'swarm client-cert create'"
+_NO_ACCESS: Final = (
+    "this certificate does not grant access to the Docker API:"
+    " create another one with 'swarm client-cert create --docker'"
+)
+
+_BROWSER_HEADERS: Final = (b"sec-fetch-site", b"origin")
+"""Headers that browsers send with each request from a page, and that pages cannot remove."""
+
+log = structlog.get_logger(component="engineapi")
+
+
+class _User(NamedTuple):
+    """An authenticated client. ``label`` names it in the log."""
+
+    identity: Identity
+    label: str
+    expires: datetime
+
+
+class RemoteListener(TlsListener):
+    """A TLS listener that accepts only clients whose certificate grants Docker API access.
+
+    ``operator`` are the operator's own credentials. They replace the swarm's server certificate,
+    and their CAs are trusted in addition to the swarm's.
+    """
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        credentials: Credentials,
+        connections: Connections,
+        cluster: Callable[[], Awaitable[objects_pb2.Cluster]],
+        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        *,
+        operator: Credentials | None = None,
+    ) -> None:
+        super().__init__(
+            directory=Path(),  # unused, because nothing is relayed to gRPC
+            credentials=credentials,
+            sockets=[listener],
+            limits=_LIMITS,
+        )
+        self._operator = operator
+        self._authorities = authorities(operator) if operator else set()
+        self._roots = credentials.root_pem
+        self.reload(credentials)
+        self._connections = connections
+        self._cluster = cluster
+        self._spawn = spawn
+        self._streams: dict[RelayConnection, Stream] = {}
+        """The HTTP server's end of each client's connection."""
+        self._cluster_id = ""
+        self._names: dict[str, str] = {}
+        """The user-assigned names of the valid client certificates, keyed by common name."""
+        self._leaving: set[RelayConnection] = set()
+        """The connections whose last request tells this node to leave the swarm."""
+        self._has_left = False
+
+    def reload(self, credentials: Credentials) -> None:
+        if self._operator is None:
+            super().reload(credentials)
+        else:
+            roots = self._operator.root_pem + credentials.root_pem
+            super().reload(replace(self._operator, root_pem=roots))
+            # dockerd trusts every certificate in its CA file, even if that is not a root.
+            self._context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        self._context.verify_mode = ssl.CERT_REQUIRED
+        self._context.set_alpn_protocols(["http/1.1"])
+        if credentials.root_pem != self._roots:  # Clients must authenticate against the new roots.
+            self._roots = credentials.root_pem
+            self.disconnect(set(self._members.values()))
+
+    def update(self, cluster: objects_pb2.Cluster) -> None:
+        """Update the set of valid certificates, and disconnect clients that are not in it."""
+        if self._has_left:
+            return
+        self._cluster_id = cluster.id
+        self._names = {
+            certificate.cn: certificate.name for certificate in cluster.client_certificates
+        }
+        self.disconnect(set(self._members.values()) - self._names.keys())
+
+    def begin_access(self, credentials: Credentials) -> None:
+        """Admit the clients of the swarm that has issued ``credentials``."""
+        self.reload(credentials)
+        self._has_left = False
+
+    async def end_access(self) -> None:
+        """Cut off the swarm's clients. One that made this node leave first gets its response."""
+        self._has_left = True
+        self._names = {}
+        for client in self._members.keys() - self._leaving:
+            self._cut(client)
+        if self._leaving:
+            await asyncio.wait({client.closed for client in self._leaving}, timeout=LEAVE_SECONDS)
+
+    def disconnect(self, members: Container[str]) -> None:
+        for client, name in tuple(self._members.items()):
+            if name in members:
+                self._cut(client)
+
+    def _cut(self, client: RelayConnection) -> None:
+        """Close a connection, without making it look as if the client had left."""
+        self._streams[client].abandon()
+        client.abort()
+
+    async def _serve(self, sock: socket.socket, peer: Any) -> None:
+        """Serve a client in a task that outlives the listener."""
+        self._spawn(self._serve_detached(socket.socket(fileno=sock.detach()), peer))
+
+    async def _serve_detached(self, sock: socket.socket, peer: Any) -> None:
+        with sock:
+            sock.setblocking(False)
+            host = peer[0].removeprefix("::ffff:")  # an IPv4 client of a dual-stack socket
+            await super()._serve(sock, (host, peer[1]))
+
+    async def _handshake(self, client: TlsConnection, sock: socket.socket, address: str) -> bool:
+        client.half_open = True  # A request and a half-close may arrive with the handshake.
+        return await super()._handshake(client, sock, address)
+
+    async def _established(self, client: TlsConnection, address: str) -> None:
+        chain = peer_chain(client.session, is_verified=True)
+        try:
+            certificate = x509.load_der_x509_certificate(next(iter(chain), b""))
+            identity = self._identify(certificate, chain)
+        except (CertificateError, ValueError) as error:
+            self._reject(CloseReason.SUBJECT, address, error)
+            return
+        if identity is None:
+            label = f"{certificate.subject.rfc4514_string()} at {address}"
+            await self._serve_http(client, partial(_log_change, label))
+            return
+        if identity.node_id not in self._names:  # The certificate may be new.
+            with contextlib.suppress(RefusedError):
+                self.update(await self._cluster())
+        name = self._names.get(identity.node_id)
+        if name is None or identity.cluster_id != self._cluster_id:
+            await _refuse(client, _REVOKED)
+        elif identity.role not in {Role.READER, Role.ADMINISTRATOR}:
+            await _refuse(client, _NO_ACCESS)
+        else:
+            user = _User(identity, f"{name} at {address}", certificate.not_valid_after_utc)
+            self._members[client] = identity.node_id
+            try:
+                await self._serve_http(client, partial(self._authorise, client, user))
+            finally:
+                del self._members[client]
+                self._leaving.discard(client)
+
+    def _identify(self, certificate: x509.Certificate, chain: list[bytes]) -> Identity | None:
+        """Return a client's identity in the swarm, or None for a client of the operator's CA.
+
+        The swarm's rules come first, because the operator's CA may also be the swarm's.
+        """
+        try:
+            return identity_of(certificate)
+        except CertificateError:
+            if self._authorities.isdisjoint(chain):
+                raise
+            return None
+
+    async def _serve_http(
+        self, client: TlsConnection, authorise: Callable[[Exchange], None]
+    ) -> None:
+        """Relay the decrypted connection to the HTTP server."""
+        relay_end, server_end = socket.socketpair()
+        self._streams[client] = self._connections.add(server_end, authorise)
+        try:
+            plain = RelayConnection()
+            await plain.adopt(relay_end)
+            await relay(client, plain, first_byte=self.limits.first_byte, is_patient=True)
+        finally:
+            del self._streams[client]
+
+    def _authorise(self, client: TlsConnection, user: _User, exchange: Exchange) -> None:
+        """Check one request, and log it unless it only reads.
+
+        The certificate is checked again, because a connection can outlive it.
+        """
+        if user.identity.node_id not in self._names:
+            raise RefusedError(403, _REVOKED)
+        if datetime.now(UTC) > user.expires:
+            raise RefusedError(403, _EXPIRED)
+        head = exchange.head
+        # Treat browsers as read-only: they send the user's certificate with requests from any
+        # website.
+        if user.identity.role is Role.READER or head.values(*_BROWSER_HEADERS):
+            exchange.head = reading_request(head)
+            exchange.ignore_body()
+            return
+        _log_change(user.label, exchange)
+        if head.method == "POST" and head.path.endswith("/swarm/leave"):
+            exchange.keep_alive = False
+            self._leaving.add(client)
+
+
+def _log_change(label: str, exchange: Exchange) -> None:
+    head = exchange.head
+    if head.method not in {"GET", "HEAD"}:
+        log.info("remote.request", client=label, request=f"{head.method} {head.path}")
+
+
+async def _refuse(client: TlsConnection, reason: str) -> None:
+    client.write(format_refusal(RefusedError(403, reason)))
+    client.close()
+    await asyncio.wait({client.closed}, timeout=CLOSE_TIMEOUT)
