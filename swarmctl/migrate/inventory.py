@@ -85,6 +85,7 @@ class Inventory:
         running: the number of running tasks by the name of their service.
         elsewhere: the names of the services of the tasks on other nodes, by task id.
         plain_docker: the role shown on Docker's default socket: ``manager``, ``worker`` or nothing.
+        is_redirected: our daemon serves Docker's default socket, or is about to do so again.
     """
 
     containers: tuple[Container, ...] = ()
@@ -93,6 +94,7 @@ class Inventory:
     running: Mapping[str, int] = field(default_factory=dict)
     elsewhere: Mapping[str, str] = field(default_factory=dict)
     plain_docker: str = ""
+    is_redirected: bool = False
 
     @property
     def tasks(self) -> list[Container]:
@@ -217,7 +219,9 @@ def differences(before: Inventory, now: Inventory, promise: Promise) -> list[Dif
             changes.append(Difference(problem, repair))
     if before.plain_docker and not now.plain_docker:
         repair = "run 'swarm docker-socket on', and restart the daemon"
-        changes.append(Difference("plain 'docker' does not see the swarm", repair))
+        problem = "plain 'docker' does not see the swarm"
+        is_final = promise is not Promise.RESTART and not now.is_redirected
+        changes.append(Difference(problem, repair, is_final))
     return changes
 
 

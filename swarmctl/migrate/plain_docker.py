@@ -31,6 +31,11 @@ def sees(docker: Docker) -> str:
     return "worker" if swarm["LocalNodeState"] == "active" else ""
 
 
+def is_redirected(docker: Docker) -> bool:
+    """Return whether our daemon has moved the engine's socket, to take its usual path."""
+    return docker.path == Path(MOVED_SOCKET) or Path(MOVED_SOCKET).exists()
+
+
 def can_redirect(docker: Docker) -> bool:
     """Return whether Docker's default socket can be redirected to our daemon.
 

@@ -44,6 +44,7 @@ def verify(
             running=running,
             elsewhere=elsewhere,
             plain_docker=plain_docker.sees(host.docker),
+            is_redirected=plain_docker.is_redirected(host.docker),
         )
         differences[:] = inventory.differences(before, now, promise)
         for difference in differences:

@@ -174,3 +174,19 @@ def test_edits_are_tried_and_a_failed_start_has_a_remedy(host, package):
     host.run(re.search(r'start Docker with "(.*?)"', failure)[1])
     host.run("swarm migrate")
     assert host.run(task) == before
+
+
+@pytest.mark.release
+def test_nothing_waits_for_a_socket_that_cannot_be_redirected(host, package):
+    """The migration cannot restart a daemon that runs outside its unit, as without systemd."""
+    host.run(f"docker swarm init --advertise-addr {host.address} --dispatcher-heartbeat 60s")
+    host.run("cat > overswarm.deb; dpkg --force-unsafe-io -i overswarm.deb", package.read_bytes())
+    host.run("systemctl disable --now swarm.socket swarm")
+    host.run("systemd-run --unit=by-hand -p Type=notify -p KillMode=process swarm daemon")
+    result = host.attempt("swarm migrate")
+    assert result.returncode == 4, result.stdout
+    assert "differs: plain 'docker' does not see the swarm" in result.stdout
+    assert "waiting for this to change: plain" not in result.stdout
+    host.run("swarm docker-socket on; systemctl restart by-hand")
+    host.until("docker node ls")
+    host.run("swarm migrate")
