@@ -77,6 +77,14 @@ class Docker:
                 details.append(self.call("GET", f"/containers/{listed['Id']}/json"))
         return details
 
+    def networks(self) -> list[dict[str, Any]]:
+        """Return the details of all networks, from the engine's own copy where it has one."""
+        details = []
+        for listed in self.call("GET", "/networks"):
+            with contextlib.suppress(EngineError):  # it has been removed
+                details.append(self.call("GET", f"/networks/{listed['Id']}"))
+        return details
+
     def disconnect(self, container: str, network: str) -> None:
         """Disconnect a container from a network, even if the network no longer exists."""
         self.call(

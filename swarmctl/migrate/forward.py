@@ -17,6 +17,7 @@ from swarmctl.migrate import (
     adoption,
     attached,
     bridging,
+    leak_guard,
     network_defaults,
     plain_docker,
     socket_holders,
@@ -81,14 +82,11 @@ def migrate(
         _switch_to_daemon(host, record, plan)
     if not record.finished:
         _finish(host, record, plan)
-        if not accept:
-            promise = Promise.ADOPT if plan.adopts else Promise.DRAIN
-            if plan.awaits_promotion:
-                promise = Promise.AWAIT_PROMOTION
-            ask_manager = partial(takeover.tasks, host, record)
-            ask_as_worker = partial(worker.tasks, host.journal, record, plan.before)
-            read_tasks = ask_manager if record.manager else ask_as_worker
-            verify(host, replace(plan.before, containers=plan.kept), promise, read_tasks)
+        try:
+            if not accept:
+                _verify(host, record, plan)
+        finally:
+            leak_guard.remove()
         record.finished = True
         host.journal.save(record)
     if plan.awaits_promotion and not worker.awaits_promotion(host, record):
@@ -183,6 +181,7 @@ def _switch_to_daemon(host: Host, record: Record, plan: Plan) -> None:
         host.progress.step(
             f"Taking Docker out of swarm mode; its files move to {host.journal.aside}"
         )
+        leak_guard.install(host.docker)
         start = None
         if plan.config is not None:
             start = adoption.kill_engine(host, record, plan, plan.config)
@@ -223,6 +222,16 @@ def _finish(host: Host, record: Record, plan: Plan) -> None:
         socket_holders.restart(host, plan.before)
     if record.manager:
         takeover.finish(host, record)
+
+
+def _verify(host: Host, record: Record, plan: Plan) -> None:
+    promise = Promise.ADOPT if plan.adopts else Promise.DRAIN
+    if plan.awaits_promotion:
+        promise = Promise.AWAIT_PROMOTION
+    ask_manager = partial(takeover.tasks, host, record)
+    ask_as_worker = partial(worker.tasks, host.journal, record, plan.before)
+    read_tasks = ask_manager if record.manager else ask_as_worker
+    verify(host, replace(plan.before, containers=plan.kept), promise, read_tasks)
 
 
 def _restore_routes(host: Host, plan: Plan) -> None:

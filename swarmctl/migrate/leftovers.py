@@ -35,6 +35,9 @@ def remove(dockerd: Dockerd) -> None:
 
     ``dockerd`` is the restarted process, outside swarm mode. This is idempotent.
     """
+    # The keys go first. Without a tunnel, the kernel would still decrypt a packet, and then quote
+    # it in an ICMP error. The policies go last, because they keep the tunnels from sending.
+    _run("ip", "xfrm", "state", "deleteall", "reqid", _IPSEC_MARK)
     directory = dockerd.netns_dir()
     folder = dockerd.root / directory.lstrip("/")
     paths = [entry for entry in folder.glob("*") if _NAMESPACE.fullmatch(entry.name)]

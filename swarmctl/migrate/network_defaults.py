@@ -13,7 +13,6 @@ from typing import Final
 
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.contract import ENCRYPTED_OPTION, MTU_OPTION
-from swarm.docker.client import EngineError
 from swarm.docker.network_options import is_overlay_option
 from swarm.docker.process import setting
 from swarm.errors import HostError
@@ -62,12 +61,10 @@ def in_effect(docker: Docker) -> dict[str, str]:
 def engine_options(docker: Docker) -> dict[str, dict[str, str]]:
     """Return the options of the engine's own copies of overlay networks, by network ID."""
     options = {}
-    for listed in docker.call("GET", "/networks"):
-        if listed["Driver"] == "overlay" and not listed["ConfigFrom"]["Network"]:
-            with contextlib.suppress(EngineError):  # it has been removed
-                network = docker.call("GET", f"/networks/{listed['Id']}")
-                if network.get("Containers"):  # Otherwise, the answer may be the swarm's.
-                    options[network["Id"]] = _carried(network["Options"] or {})
+    for network in docker.networks():
+        takes_defaults = network["Driver"] == "overlay" and not network["ConfigFrom"]["Network"]
+        if takes_defaults and network.get("Containers"):  # Otherwise, the engine may have no copy.
+            options[network["Id"]] = _carried(network["Options"] or {})
     return options
 
 

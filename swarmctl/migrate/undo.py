@@ -33,6 +33,7 @@ from swarm.util.files import read_texts
 from swarmctl.migrate import (
     adoption,
     attached,
+    leak_guard,
     network_ids,
     pauses,
     plain_docker,
@@ -107,6 +108,7 @@ def undo(
     host.wait(partial(_docker_starting, host))
     require_active(host.docker.swarm())
     host.set_notice("")
+    leak_guard.remove()
     if record.manager:
         _restore_managers(host, record)
     else:

@@ -40,22 +40,26 @@ def test_no_plain_text_is_sent_while_a_network_with_default_encryption_migrates(
             for host, other in (("m1", "w1"), ("w1", "m1"))
         }
 
-        def check() -> None:
+        def check(mtu: int) -> None:
             for host, task in tasks.items():
                 sides.reach(host, task, peers[host])
-            assert "mtu 1324" in sides.attempt("m1", tasks["m1"], "ip", "link").stdout
+            assert f"mtu {mtu}" in sides.attempt("m1", tasks["m1"], "ip", "link").stdout
 
-        check()
-        Wiretap(lab.state.underlay_netns).forbid_subnet("10.0.9.0")
+        check(1324)
+        assert "default" in lab.run("m1", "ip", "route").stdout  # Plain text could leave this way.
+        wiretap = Wiretap(lab.state.underlay_netns)
+        wiretap.forbid_subnet("10.0.9.0")
+        wiretap.forbid(b"\xa5" * 16)
         # The loop outlasts the moment in which the container has no route.
-        pings = "for i in $(busybox seq 9999); do ping -qi 0.05 $0; sleep 0.1; done >/dev/null 2>&1"
+        pings = "for i in $(busybox seq 9999); do ping -q -p a5 -i 0.05 $0; sleep 0.1; done"
         for host, task in tasks.items():
-            swarm[host].docker("exec", task, "sh", "-c", f"{pings} &", peers[host])
+            swarm[host].docker("exec", task, "sh", "-c", f"{pings} >/dev/null 2>&1 &", peers[host])
         containers = swarm.containers()
         result = lab.run("m1", "swarm", "migrate", "--timeout", "600", timeout=4 * CALL_SECONDS)
         assert result.returncode == 0, result.stdout + result.stderr
         show("m1 is migrated")
-        check()
+        check(1308)  # ESP in UDP needs 16 more bytes
+        assert "swarm-migration" not in lab.run("m1", "nft", "list", "tables").stdout
         assert swarm.containers() == containers
         for host, task in tasks.items():
             assert swarm[host].docker("exec", task, "busybox", "pidof", "ping")
