@@ -55,6 +55,8 @@ def findings(
         problem = f"Docker's API on {address} will serve the engine, but not the swarm"
         try:
             files = _movable_files(info, dockerd, is_first=position == 0)
+            if not restarts_engine:  # The plan has not tried the restart that the steps will need.
+                dockerd.try_edits()
         except HostError as error:
             problem += f". The port cannot move to Overswarm: {error}"
             yield node.warning(Code.API_ACCESS, problem, REMOTE_ADVICE)

@@ -100,6 +100,11 @@ def test_the_printed_steps_move_the_port_and_the_manual_moves_it_back(host, is_l
     container = host.run("docker ps -q")
     steps = "\n".join(re.findall(r"(?m)^    (.+)", host.run("swarm migrate check")))
     if is_late:
+        host.run(f"""sed -i.good '1a "data-root": "/srv",' {CONFIG}""")
+        assert "cannot move to Overswarm: Docker would not" in host.run(
+            "swarm migrate check --drain --force"
+        )
+        host.run(f"mv {CONFIG}.good {CONFIG}")
         assert steps in re.sub(r"(?m)^ +", "", host.run("swarm migrate"))
         assert "not a swarm manager" in host.attempt(f"{docker('pipeline')} node ls").stdout
     host.run(steps, seconds=400)
