@@ -27,7 +27,8 @@ joins these devices in a bridge (:mod:`agent.dataplane.plan.fabric`).
 - ``dataplane`` is the asynchronous interface, and ``model`` defines its arguments and results.
 - ``names`` derives the names of kernel objects, and ``mtu`` computes the MTU.
 - ``reconciler`` (routers and local endpoints), ``remote`` (endpoints of other nodes) and
-  ``takeover`` (after a restart) run in the thread of ``worker``.
+  ``takeover`` (after a restart) run in the thread of ``worker``. ``inherited`` records what the
+  takeover has yet to check.
 - ``repair`` reverts changes by other programs, including those to :mod:`agent.nft` tables.
 - ``liveness`` knows which other nodes are reachable, and ``paths`` measures the paths to them.
 - ``key_exchange`` negotiates keys for ESP inside UDP.

@@ -203,6 +203,8 @@ class Dataplane:
     counters = _in_worker(Reconciler.counters)
     settle = _in_worker(Reconciler.settle)
     reconcile = _changing_paths(takeover.reconcile)
+    take_over = _in_worker(Reconciler.take_over)
+    continue_takeover = _in_worker(takeover.continue_takeover)
     put_network = _changing_paths(Reconciler.put_network)
     remove_network = _changing_paths(Reconciler.remove_network)
     detach = _changing_paths(Reconciler.detach)
@@ -336,6 +338,7 @@ class Dataplane:
         """See :func:`agent.dataplane.remote.change_remote_endpoints`."""
 
         def change(node: Reconciler) -> tuple[tuple[ReconcileFailure, ...], bool]:
+            node.take_over(network_id)  # This may replace the network.
             network = node.networks[network_id]
             before = network.peers.changes
             failures = remote.change_remote_endpoints(node, network_id, changes)

@@ -393,6 +393,7 @@ class ReconcileReport:
         gone: ids of endpoints whose container no longer exists; they are forgotten.
         removed: names of routers that were not wanted.
         failed: the objects that could not be brought into their wanted state.
+        pending: ids of networks whose router or containers have not been checked yet.
         operations: number of kernel operations.
     """
 
@@ -401,6 +402,7 @@ class ReconcileReport:
     gone: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
     failed: tuple[ReconcileFailure, ...] = ()
+    pending: tuple[str, ...] = ()
     operations: int = 0
 
 

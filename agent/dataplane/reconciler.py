@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from agent.dataplane import names
+from agent.dataplane.drivers import compat_tuning
 from agent.dataplane.host.encryption import Encryption
 from agent.dataplane.host.host_forwarding import ForwardingControl
 from agent.dataplane.host.mesh import MeshConnection
@@ -21,6 +22,7 @@ from agent.dataplane.host.outbound import OutboundAccess
 from agent.dataplane.host.routes import HostRoutes
 from agent.dataplane.host.senders import Senders
 from agent.dataplane.host.underlay import Underlay
+from agent.dataplane.inherited import Inherited
 from agent.dataplane.kernel.half_closed import timeouts_table
 from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
@@ -68,6 +70,7 @@ class Reconciler:
         self.kernel = kernel
         self.runner = runner = PlanRunner(kernel)
         self.networks = networks = WantedNetworks()
+        self.inherited = Inherited()
         self.forwarding = ForwardingControl(runner)
         self.outbound = OutboundAccess(
             settings, runner, self.forwarding, networks.unmanaged_containers
@@ -128,7 +131,7 @@ class Reconciler:
         Raises:
             NotFoundError: there is no such endpoint.
         """
-        network = self.networks.of_endpoint(endpoint_id)
+        network = self._take_over_endpoint(endpoint_id)
         if network is None:
             raise NotFoundError(f"endpoint {endpoint_id[:12]} is not on this node")
         observed = None
@@ -169,6 +172,7 @@ class Reconciler:
             ConflictError: its VNI is in use on this host.
             HostError: the kernel does not support it, or the underlay's MTU is too small.
         """
+        self.take_over(requested.id)
         old = self.networks.get(requested.id)
         network = self.wanted_network(requested, old.peers.examples() if old else ())
         if old is not None:
@@ -234,6 +238,7 @@ class Reconciler:
             )
         self.remove_router(names.router_name(network_id))
         self.networks.pop(network_id, None)
+        self.inherited.routers.discard(network_id)
         self.tables.forget(network_id)
         self._finish(network_id)
 
@@ -249,6 +254,7 @@ class Reconciler:
         Raises:
             InvalidArgumentError: an address is in none of its subnets.
         """
+        self.take_over(network_id)
         network = self.networks[network_id]
         for ip in add:
             if network.requested.subnet_of(ip) is None:
@@ -269,6 +275,7 @@ class Reconciler:
         ``routes`` maps each target to the address of the endpoint that holds it. A target is
         unreachable if it is omitted or its endpoint is unknown.
         """
+        self.take_over(network_id)
         network = self.networks[network_id]
         old = network.routes
         before = keyed(network.route_objects())
@@ -324,6 +331,7 @@ class Reconciler:
     # --- local endpoints ---------------------------------------------------------------------
 
     def attach(self, endpoint: LocalEndpoint) -> None:
+        self.take_over(endpoint.network_id, [endpoint.id])
         network = self.networks[endpoint.network_id]
         existing = self.networks.of_endpoint(endpoint.id)
         if existing is not None:
@@ -353,10 +361,11 @@ class Reconciler:
 
     def detach(self, endpoint_id: str) -> None:
         """Disconnect a container, if it is attached."""
-        network = self.networks.of_endpoint(endpoint_id)
+        self.inherited.endpoints.discard(endpoint_id)  # Its interfaces need no check any more.
+        network = self._take_over_endpoint(endpoint_id)
+        self.outbound.detach(endpoint_id)
         if network is None:
             return
-        self.outbound.detach(endpoint_id)
         endpoint = network.endpoints[endpoint_id]
         network.remove_endpoint(endpoint_id)
         detached, attached = network.add_with_objects(endpoint)
@@ -374,7 +383,7 @@ class Reconciler:
             NotFoundError: the endpoint or its namespace does not exist.
             ConflictError: its new MAC is in use.
         """
-        network = self.networks.of_endpoint(endpoint.id)
+        network = self._take_over_endpoint(endpoint.id)
         if network is None:
             raise NotFoundError(f"endpoint {endpoint.id[:12]} is not attached")
         before = network.endpoints[endpoint.id]
@@ -393,6 +402,46 @@ class Reconciler:
         except SwarmError:
             network.replace_endpoint(before)
             raise
+
+    # --- takeover ------------------------------------------------------------------------------
+
+    def take_over(self, network_id: str, endpoint_ids: Iterable[str] = ()) -> None:
+        """Give an inherited router, and some of its containers, their first check if it is due.
+
+        A change is planned as the difference between two wanted states, so this must precede it.
+        The findings are kept in :attr:`inherited`, and later checks repeat what has failed.
+        """
+        inherited = self.inherited
+        unchecked = inherited.among(endpoint_ids)
+        inherited.endpoints.difference_update(unchecked)
+        try:
+            if network_id in inherited.routers:
+                inherited.routers.remove(network_id)
+                inherited.record(network_id, self.check_router(network_id))
+                self.on_adoption_step()
+            if unchecked:
+                inherited.record(network_id, self._take_over_containers(network_id, unchecked))
+                self.on_adoption_step()
+        except SwarmError as error:
+            inherited.record(network_id, CheckResult(failures=(str(error),)))
+
+    def _take_over_endpoint(self, endpoint_id: str) -> WantedNetwork | None:
+        """Return an endpoint's network once both are taken over, or None if it is unknown."""
+        if network := self.networks.of_endpoint(endpoint_id):
+            self.take_over(network.requested.id, [endpoint_id])
+        return self.networks.of_endpoint(endpoint_id)
+
+    def _take_over_containers(self, network_id: str, endpoint_ids: list[str]) -> CheckResult:
+        network = self.networks[network_id]
+        endpoints = filter(None, map(network.endpoints.get, endpoint_ids))
+        running = [own for own in endpoints if self.kernel.container_exists(own.netns)]
+        if not network.fabric.routes_everything:
+            for endpoint in running:
+                for interface in _container_interfaces(network, endpoint):
+                    compat_tuning.undo(interface)
+        result = self.check_containers(network_id, [own.id for own in running])
+        ports = [names.outbound_name(own.id) for own in running]
+        return result + self.outbound.repair_interfaces(ports)
 
     # --- checks --------------------------------------------------------------------------------
 
@@ -417,6 +466,7 @@ class Reconciler:
         """
         if network_id not in self.networks:
             return CheckResult()
+        self.take_over(network_id)
         self.follow_mtu(network_id)
         network = self.networks[network_id]
         monitor = self.kernel.monitor
@@ -451,12 +501,13 @@ class Reconciler:
         return CheckResult(drift=drift, gone=tuple(gone), failures=tuple(failures))
 
     def check_containers(
-        self, network_id: str, endpoint_ids: Iterable[str], *, may_skip: bool = False
+        self, network_id: str, endpoint_ids: Collection[str], *, may_skip: bool = False
     ) -> CheckResult:
         """Compare containers' interfaces with their wanted state, and repair them.
 
         With ``may_skip``, they are only compared if something may have changed them.
         """
+        self.take_over(network_id, endpoint_ids)
         network = self.networks.get(network_id)
         if network is None:
             return CheckResult()
@@ -468,8 +519,7 @@ class Reconciler:
                 continue
             endpoint = network.endpoints.get(endpoint_id)
             if endpoint is not None:
-                objects = network.endpoint_objects(endpoint)
-                interfaces += [item for item in objects if isinstance(item, ContainerInterface)]
+                interfaces += _container_interfaces(network, endpoint)
         wanted = keyed(interfaces)
         observed = self.kernel.observe_containers(router, wanted)
         for item in observed.values():
@@ -514,6 +564,10 @@ def _copy_endpoints(old: WantedNetwork, new: WantedNetwork) -> None:
         new.add_remote_endpoint(remote)
     new.vips = {ip for ip in old.vips if new.requested.subnet_of(ip) is not None}
     new.routes = old.routes
+
+
+def _container_interfaces(network: WantedNetwork, own: LocalEndpoint) -> list[ContainerInterface]:
+    return [item for item in network.endpoint_objects(own) if isinstance(item, ContainerInterface)]
 
 
 def _without_containers(objects: ScopeState) -> ScopeState:

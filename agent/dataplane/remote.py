@@ -28,6 +28,7 @@ def change_remote_endpoints(
     Raises:
         HostError: the kernel refuses more than :data:`MAX_REFUSED`.
     """
+    node.take_over(network_id)
     network = node.networks[network_id]
     valid, invalid = network.validate_remote(filter(None, changes.values()))
     refused: list[ReconcileFailure] = []

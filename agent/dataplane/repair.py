@@ -24,6 +24,7 @@ from agent.dataplane.kernel.runner import CheckResult
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan.objects import OUTBOUND
 from agent.dataplane.reconciler import Reconciler
+from agent.dataplane.takeover import CONTAINERS_PER_STEP
 from agent.dataplane.watch.container_monitor import Port
 from agent.dataplane.watch.monitor import Notifications, Topic
 from agent.dataplane.watch.sysctl_monitor import Polled, SysctlMonitor
@@ -34,12 +35,6 @@ from agent.watched import next_poll
 from swarm.contract import MESH_DEVICE
 from swarm.errors import NotFoundError, SwarmError
 from swarm.linux.libc import malloc_trim
-
-CONTAINERS_PER_STEP: Final = 32
-"""Maximum number of container interfaces checked in one call to the worker thread.
-
-This bounds how long a check can delay an attach.
-"""
 
 POLL_INTERVAL: Final = 1.0
 """Polling interval in seconds, for sysctls, the routers' files and iptables-legacy."""

@@ -1,14 +1,21 @@
-"""Adopts the kernel state of a previous agent without interrupting traffic."""
+"""Adopts the kernel state of a previous agent without interrupting traffic.
+
+The whole wanted state is loaded at once, so the host's guards never rest on a part of it. Comparing
+a router or a container with that state is slow, and can wait until something needs it: see
+:meth:`Reconciler.take_over`. Until then, it works as it did while no agent ran.
+"""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import Literal
+from dataclasses import replace
+from typing import Final, Literal
 
 from agent.dataplane import names
-from agent.dataplane.drivers import compat_tuning
 from agent.dataplane.host.outbound import IFNAME
+from agent.dataplane.inherited import Inherited
+from agent.dataplane.kernel.kernel import RouterLinks
 from agent.dataplane.model import (
     LocalEndpoint,
     OverlayNetwork,
@@ -16,16 +23,27 @@ from agent.dataplane.model import (
     ReconcileReport,
     WantedState,
 )
-from agent.dataplane.plan.objects import ContainerInterface
 from agent.dataplane.reconciler import Reconciler
 from swarm.errors import SwarmError
 
+CONTAINERS_PER_STEP: Final = 32
+"""Maximum number of container interfaces checked in one call to the worker thread.
 
-def reconcile(node: Reconciler, wanted: WantedState) -> ReconcileReport:
-    """Bring the whole node into the wanted state, without touching what is already right."""
+This bounds how long a check can delay an attach.
+"""
+
+
+def reconcile(node: Reconciler, wanted: WantedState, *, defer: bool = False) -> ReconcileReport:
+    """Bring the whole node into the wanted state, without touching what is already right.
+
+    With ``defer``, containers, and routers that have exactly the wanted links, are only checked
+    when they are needed, or by :func:`continue_takeover`.
+    """
     operations = node.runner.operations
     node.networks.clear()
-    failures = _protect_encrypted(node, [net for net in wanted.networks if net.encrypted])
+    node.inherited = Inherited()
+    failures = node.inherited.failures
+    failures += _protect_encrypted(node, [net for net in wanted.networks if net.encrypted])
     rejected = {failure.id for failure in failures}
     kept = {names.router_name(network.id) for network in wanted.networks}
     removed = tuple(router for router in node.kernel.routers() if router not in kept)
@@ -35,19 +53,23 @@ def reconcile(node: Reconciler, wanted: WantedState) -> ReconcileReport:
         node.senders.take_over(wanted.networks, {peer.vtep for peer in wanted.peers})
     node.outbound.recall()
     node.outbound.mtu = node.kernel.uplink_mtu()
+    links = {}
+    for requested in wanted.networks:
+        if requested.id not in rejected:
+            with _recording(failures, "network", requested.id):
+                found = node.kernel.watch_router(names.router_name(requested.id))
+                links[requested.id] = found
+                node.encryption.keep_protecting(requested.id, found.vnis)
+                _load(node, requested, wanted, failures)
+    # A check removes the host's unused rules, so none may run before all networks are loaded.
     adopted: list[str] = []
     attached: list[str] = []
-    gone: list[str] = []
-    for requested in wanted.networks:
-        if requested.id in rejected:
-            continue
-        missing = []
-        with _recording(failures, "network", requested.id):
-            missing = _adopt(node, requested, wanted, failures)
-            adopted += node.networks[requested.id].endpoints
+    for network_id in node.network_ids():
+        missing = _compare_links(node, network_id, links[network_id])
+        adopted += node.networks[network_id].endpoints
         for endpoint in missing:
             if not node.kernel.container_exists(endpoint.netns):
-                gone.append(endpoint.id)
+                node.inherited.gone.append(endpoint.id)
                 continue
             with _recording(failures, "endpoint", endpoint.id):
                 node.attach(endpoint)
@@ -59,14 +81,45 @@ def reconcile(node: Reconciler, wanted: WantedState) -> ReconcileReport:
         if endpoint.network_id not in node.networks:
             reason = f"network {endpoint.network_id} is not on this node"
             failures.append(ReconcileFailure("endpoint", endpoint.id, reason))
-    return ReconcileReport(
-        adopted=tuple(adopted),
-        attached=tuple(attached),
-        gone=tuple(gone),
-        removed=removed,
-        failed=tuple(failures),
-        operations=node.runner.operations - operations,
+    while not defer and (pending := _pending(node)):
+        _take_over_some(node, pending[0])
+    report = _report(node, operations)
+    return replace(report, adopted=tuple(adopted), attached=tuple(attached), removed=removed)
+
+
+def continue_takeover(node: Reconciler) -> ReconcileReport:
+    """Do one step of a deferred takeover, and return all findings since the last report."""
+    operations = node.runner.operations
+    if pending := _pending(node):
+        _take_over_some(node, pending[0])
+    return _report(node, operations)
+
+
+def _pending(node: Reconciler) -> list[str]:
+    inherited = node.inherited
+    return [
+        network_id
+        for network_id, network in node.networks.items()
+        if network_id in inherited.routers or not inherited.endpoints.isdisjoint(network.endpoints)
+    ]
+
+
+def _take_over_some(node: Reconciler, network_id: str) -> None:
+    unchecked = node.inherited.among(node.networks[network_id].endpoints)
+    node.take_over(network_id, unchecked[:CONTAINERS_PER_STEP])
+
+
+def _report(node: Reconciler, operations_before: int) -> ReconcileReport:
+    """Return the findings so far, and forget them."""
+    report = ReconcileReport(
+        gone=tuple(node.inherited.gone),
+        failed=tuple(node.inherited.failures),
+        pending=tuple(_pending(node)),
+        operations=node.runner.operations - operations_before,
     )
+    node.inherited.gone.clear()
+    node.inherited.failures.clear()
+    return report
 
 
 def _protect_encrypted(node: Reconciler, networks: list[OverlayNetwork]) -> list[ReconcileFailure]:
@@ -89,10 +142,10 @@ def _protect_encrypted(node: Reconciler, networks: list[OverlayNetwork]) -> list
     return []
 
 
-def _adopt(
+def _load(
     node: Reconciler, overlay: OverlayNetwork, wanted: WantedState, failures: list[ReconcileFailure]
-) -> list[LocalEndpoint]:
-    """Adopt and repair a network's router, and return the endpoints that it lacks."""
+) -> None:
+    """Register a network's wanted state, without looking at its router."""
     peers = [peer for peer in wanted.peers if peer.network_id == overlay.id]
     network = node.wanted_network(overlay, peers)
     for endpoint in wanted.endpoints:
@@ -108,17 +161,26 @@ def _adopt(
     network.routes = {target: via for id_, target, via in wanted.routes if id_ == overlay.id}
     if overlay.encrypted:
         node.encryption.extend(network)
-    node.kernel.create_router(network.router)
-    observed = node.kernel.observe(network.router, network.objects())
-    node.on_adoption_step()
-    for item in observed.values():
-        if isinstance(item, ContainerInterface) and not item.is_routed:
-            compat_tuning.undo(item)
-    missing = network.remove_missing_endpoints(observed)
-    reasons = node.runner.repair(network.router, network.objects(), observed).failures
-    failures += [ReconcileFailure("network", overlay.id, reason) for reason in reasons]
     node.networks[overlay.id] = network
-    node.encryption.unfinished.pop(overlay.id, None)
+    node.inherited.routers.add(overlay.id)
+    node.inherited.endpoints.update(network.endpoints)
+    node.on_adoption_step()
+
+
+def _compare_links(node: Reconciler, network_id: str, links: RouterLinks) -> list[LocalEndpoint]:
+    """Forget and return the endpoints that a router lacks.
+
+    The router is taken over at once if its links differ, or if the routing mesh is about to use it.
+    """
+    network = node.networks[network_id]
+    ports = links.endpoint_ids
+    is_complete = ports == network.endpoints.keys() and links.vnis == network.requested.vnis
+    missing = [endpoint for endpoint in network.endpoints.values() if endpoint.id not in ports]
+    for endpoint in missing:
+        network.remove_endpoint(endpoint.id)
+        node.inherited.endpoints.discard(endpoint.id)
+    if network.requested.ingress or not is_complete:
+        node.take_over(network_id)
     node.on_adoption_step()
     return missing
 
@@ -128,7 +190,7 @@ def _adopt_outbound_access(node: Reconciler, failures: list[ReconcileFailure]) -
         for endpoint in filter(network.needs_outbound_access, network.endpoints.values()):
             with _recording(failures, "endpoint", endpoint.id):
                 node.outbound.add(endpoint)
-    reasons = node.outbound.repair().failures
+    reasons = node.outbound.repair_host_ends().failures
     failures += [ReconcileFailure("endpoint", IFNAME, reason) for reason in reasons]
 
 

@@ -230,15 +230,20 @@ class Encryption:
         underlay = self._underlay
         if underlay is None:
             self._observe_underlay()
-        protected = {
-            int(item.value) for item in self._state.values() if isinstance(item, SetElement)
-        }
         vnis, peers = self._encrypted(*new)
         try:
-            self._change(self._state | self.objects(protected | vnis, peers))
+            self._change(self._state | self.objects(self._protected() | vnis, peers))
         except SwarmError:
             self._underlay = underlay  # the tables still refer to the old device
             raise
+
+    def _protected(self) -> set[int]:
+        return {int(item.value) for item in self._state.values() if isinstance(item, SetElement)}
+
+    def keep_protecting(self, network_id: str, vnis: set[int]) -> None:
+        """Keep the existing rules for a router's VNIs, wanted or not, until it is finished."""
+        if protected := frozenset(vnis & self._protected()):
+            self.unfinished[network_id] = protected.union(self.unfinished.get(network_id, ()))
 
     def reduce(self) -> None:
         """Remove unused IPsec objects and rules. Call after removing the devices and routes."""

@@ -30,6 +30,7 @@ from agent.dataplane.plan.objects import (
     container_link,
     keyed,
 )
+from agent.dataplane.watch.container_monitor import Port
 from swarm.errors import ConflictError, ExhaustedError, SwarmError
 from swarm.settings.routes import HostRoute
 from swarm.util.ip import IPAddress, IPNetwork
@@ -242,6 +243,14 @@ class OutboundAccess:
 
         With ``may_skip``, their ends in containers are only compared if they may have changed.
         """
+        monitor = self._runner.kernel.monitor.containers
+        return self._repair(monitor.skip_comparison if may_skip else None)
+
+    def repair_host_ends(self) -> CheckResult:
+        """Like :meth:`repair`, but enter the containers only if something is wrong on the host."""
+        return self._repair(lambda _: True)
+
+    def _repair(self, skips: Callable[[Port], bool] | None) -> CheckResult:
         for endpoint_id in self._pairs.keys() - self.endpoints.keys():
             del self._pairs[endpoint_id]
         has_moved = self._move_gateways()
@@ -251,7 +260,7 @@ class OutboundAccess:
         compared = []
         for item in tuple(wanted.values()):
             if isinstance(item, ContainerInterface):
-                if may_skip and not has_moved and monitor.skip_comparison((OUTBOUND, item.ifname)):
+                if skips and not has_moved and skips((OUTBOUND, item.ifname)):
                     del wanted[item.key]
                 else:
                     compared.append(item)
@@ -265,7 +274,7 @@ class OutboundAccess:
             if not result.drift and not result.failures:
                 for interface in compared:
                     monitor.trust(OUTBOUND, interface)
-            elif may_skip:
+            elif skips:
                 result += self.repair()  # The skipped ends may depend on what has changed.
             table = firewall.outbound_table(self._settings.port)
             if observed.get(table.key) != table:

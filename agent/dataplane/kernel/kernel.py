@@ -7,7 +7,7 @@ import os
 import socket
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from agent.dataplane.drivers import (
     bridge_filter,
@@ -113,6 +113,13 @@ def find_underlay(address: IPAddress) -> Link | None:
     return links.get(index)
 
 
+class RouterLinks(NamedTuple):
+    """The endpoints that have a port in a router, and the VNIs of its VXLAN devices."""
+
+    endpoint_ids: set[str]
+    vnis: set[int]
+
+
 class Kernel:
     """Creates and removes routers, and reads and changes the kernel objects of each scope.
 
@@ -189,6 +196,7 @@ class Kernel:
 
     def observe_containers(self, router: str, wanted: ScopeState) -> dict[Key, KernelObject]:
         """Return the current state of the container interfaces in ``wanted``."""
+        self.monitor.expect(router, wanted.values())
         with self._inside(router):
             return keyed(observer.observe_containers(wanted))
 
@@ -254,6 +262,19 @@ class Kernel:
             self.monitor.watch(name)
         self._equip(name)
         return created
+
+    def watch_router(self, name: str) -> RouterLinks:
+        """Watch a previous agent's router, and return its links. A missing router has none."""
+        self.restore_router_file(name)
+        links = []
+        if netns_exists(self._routers.path(name)):
+            with self._inside(name), RouteSocket() as netlink:
+                self.monitor.watch(name)
+                links = netlink.links()
+        return RouterLinks(
+            endpoint_ids={link.alias for link in links if link.name.startswith(PORT_PREFIX)},
+            vnis={link.vni for link in links if link.kind == "vxlan"},
+        )
 
     def restore_router_file(self, name: str) -> bool:
         """Remount a router's namespace file if it was removed, and return whether it was."""

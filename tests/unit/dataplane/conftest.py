@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from agent.dataplane import names
+from agent.dataplane.kernel.kernel import RouterLinks
 from agent.dataplane.model import (
     DataplaneSettings,
     IpsecKey,
@@ -105,6 +106,13 @@ class FakeKernel:
         created = name not in self.scopes
         self.scopes.setdefault(name, {})
         return created
+
+    def watch_router(self, name: str) -> RouterLinks:
+        held = self.scopes.get(name, {}).values()
+        return RouterLinks(
+            {item.endpoint_id for item in held if isinstance(item, VethPort)},
+            {item.vni for item in held if isinstance(item, VxlanDevice)},
+        )
 
     def remove_router(self, name: str) -> None:
         self._delete_ports(self.scopes.pop(name, {}))
@@ -202,7 +210,7 @@ class FakeKernel:
         }
 
     def observe_containers(self, router: str, wanted: ScopeState) -> dict[Key, KernelObject]:
-        return {key: item for key, item in self.held[router].items() if key in wanted}
+        return {key: item for key, item in self.scopes[router].items() if key in wanted}
 
     def apply(self, scope: str, operations: Sequence[Operation]) -> None:
         """Execute operations, or fail where the test wants it."""

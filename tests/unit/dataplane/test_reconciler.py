@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import ipaddress
 from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, given
+from hypothesis import HealthCheck, example, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
@@ -31,7 +32,7 @@ from agent.dataplane.plan.objects import (
 from agent.dataplane.plan.planner import plan
 from agent.dataplane.plan.wanted import WantedNetwork
 from agent.dataplane.reconciler import Reconciler
-from agent.dataplane.takeover import reconcile
+from agent.dataplane.takeover import continue_takeover, reconcile
 from swarm.errors import (
     ConflictError,
     HostError,
@@ -206,6 +207,76 @@ class CrashError(BaseException):
     """Ends the process: nothing handles it."""
 
 
+@contextlib.contextmanager
+def crashing(kernel: Any, count: int):
+    """End the block once the kernel has executed ``count`` operations."""
+    left = [count]
+
+    def one_by_one(scope: str, operations: Any) -> None:
+        for operation in operations:
+            if left[0] == 0:
+                raise CrashError
+            left[0] -= 1
+            type(kernel).apply(kernel, scope, (operation,))
+
+    kernel.apply = one_by_one
+    with contextlib.suppress(SwarmError, CrashError):
+        yield
+    del kernel.apply
+
+
+@example(encrypted=(False, True), lives=[([("put_network", 1, False, 0, True)], 8)])
+@example(encrypted=(True, True), lives=[([("put_network", 2, True, 0, True)], 8)])
+@given(
+    encrypted=st.tuples(st.booleans(), st.booleans()),
+    lives=st.lists(
+        st.tuples(st.lists(CHANGES | st.none(), max_size=6), st.integers(0, 60)), max_size=4
+    ),
+)
+@hypothesis_settings(
+    max_examples=examples(25),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
+def test_changes_and_crashes_during_a_deferred_takeover_end_like_a_full_one(
+    make, settings, encrypted, lives
+):
+    """None stands for a step of the background takeover."""
+
+    def start(kernel, wanted, *, defer):
+        agent = Reconciler(settings, kernel)
+        agent.encryption.set_keys([make.key(1)], 0)
+        assert reconcile(agent, wanted, defer=defer).failed == ()
+        return agent
+
+    kernel = make.kernel()
+    agent = start(kernel, WantedState(), defer=False)
+    for net in (1, 2):
+        perform(make, agent, kernel, ("put_network", net, False, 0, encrypted[net - 1]))
+        perform(make, agent, kernel, ("attach", net, net + 1, False))
+        perform(make, agent, kernel, ("put_remote", net, 6, net + 1, 2))
+    saved, applied = wanted_state(agent), kernel.applied
+    assert len(start(kernel, saved, defer=True).inherited.routers) == 2
+    assert kernel.applied == applied, "an unchecked network has lost some of the host's rules"
+    for steps, operations in lives:
+        with crashing(kernel, operations):
+            agent = start(kernel, saved, defer=True)
+            for step in steps:
+                with contextlib.suppress(SwarmError):
+                    perform(make, agent, kernel, step) if step else continue_takeover(agent)
+                saved = wanted_state(agent)
+    twin = make.kernel()
+    twin.scopes = {scope: dict(held) for scope, held in kernel.scopes.items()}
+    twin.containers = copy.deepcopy(kernel.containers)
+    start(twin, saved, defer=False)
+    agent = start(kernel, saved, defer=True)
+    reports = [continue_takeover(agent) for _ in range(2)]
+    assert not reports[-1].pending
+    assert not any(report.failed for report in reports)
+    assert_in_wanted_state(agent, kernel)
+    assert kernel.scopes == twin.scopes
+
+
 @given(steps=st.lists(CHANGES, max_size=12), last=CHANGES, operations=st.integers(0, 40))
 @hypothesis_settings(
     max_examples=examples(200),
@@ -230,19 +301,8 @@ def test_a_crash_before_any_operation_is_repaired_by_the_next_agent(
     before = wanted_state(reconciler)
     with contextlib.suppress(SwarmError):
         perform(make, twin, twin_kernel, last)
-    left = [operations]
-
-    def one_by_one(scope: str, operations: Any) -> None:
-        for operation in operations:
-            if left[0] == 0:
-                raise CrashError
-            left[0] -= 1
-            type(kernel).apply(kernel, scope, (operation,))
-
-    kernel.apply = one_by_one
-    with contextlib.suppress(SwarmError, CrashError):
+    with crashing(kernel, operations):
         perform(make, reconciler, kernel, last)
-    del kernel.apply
     for wanted, keyring in (
         (before, reconciler.encryption._keyring),
         (wanted_state(twin), twin.encryption._keyring),
