@@ -12,6 +12,7 @@ engine, either of which may be away for long.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Final
 
 import structlog
@@ -60,7 +61,6 @@ class UnconfirmedEndpoints:
         async with asyncio.TaskGroup() as group:
             if self._of_tasks():
                 group.create_task(self._watcher.follow_health(self._containers_in_engine))
-                await self._check_processes()
                 await session.changes.until(lambda: session.has_all_tasks, MANAGER_WAIT)
                 self._review_tasks()
             self._networks.local.may_announce.set()
@@ -68,9 +68,16 @@ class UnconfirmedEndpoints:
                 if not self._of_tasks() and not self._hidden:
                     await self._networks.store.changes.until(self._standalone)
                     await self._watcher.engine_down()
-                await session.changes.changed(REVIEW_INTERVAL)
-                self._review_tasks()
+                await self._follow_session(REVIEW_INTERVAL)
                 await self._check_processes()
+
+    async def _follow_session(self, seconds: float) -> None:
+        """Review the tasks after each of the managers' updates, for some time."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while True:
+                    await self._session.changes.changed()
+                    self._review_tasks()
 
     def _of_tasks(self) -> list[Attachment]:
         return self._networks.local.index.select(self._networks.store.unconfirmed)
