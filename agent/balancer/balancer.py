@@ -77,6 +77,7 @@ class _Network:
         ready: whether the router exists.
         held: whether writes are suspended because the backends are still being restored.
         is_inherited: whether an earlier agent's connections have yet to be examined.
+        is_deferred: whether an earlier agent's table stays as it is until a backend changes.
     """
 
     table: ServiceTable
@@ -87,11 +88,16 @@ class _Network:
     ready: bool = False
     held: bool = False
     is_inherited: bool = False
+    is_deferred: bool = False
 
     @property
     def dirty(self) -> bool:
         changes = self.backends.changed or self.backends.removed
         return self.ready and not self.held and (bool(changes) or self.table.exists is None)
+
+    def undefer(self) -> None:
+        self.is_deferred = False
+        self.rewrite()
 
     def rewrite(self) -> None:
         """Schedule a full rewrite, because the contents of the table are unknown."""
@@ -178,6 +184,29 @@ class Balancer:
         network.routed = set(vips or ())
         network.is_inherited = vips is not None or isinstance(place, MeshPorts)
         network.rewrite()
+
+    def defer(self, network_id: str) -> None:
+        """Leave a table that was just added as it is, until a change or :meth:`take_over`."""
+        network = self._networks[network_id]
+        network.is_deferred = True
+        network.backends.changed.clear()
+
+    def resume(self, network_id: str) -> None:
+        """Like :meth:`take_over`, but only schedule the write."""
+        network = self._networks.get(network_id)
+        if network is not None and network.is_deferred:
+            network.undefer()
+            self.updates.set()
+
+    async def take_over(self, network_id: str) -> None:
+        """Write a network's services now, if that has been deferred."""
+        network = self._networks.get(network_id)
+        if network is not None and network.is_deferred:
+            async with self._writing:
+                if self._networks.get(network_id) is network:
+                    await self._write_table(network_id, network)
+            if network.backends.next_expiry() or network.connections.next_due():
+                self.updates.set()
 
     def remove_network(self, network_id: str) -> None:
         """Discard the state of a network whose router has been removed."""
@@ -277,33 +306,40 @@ class Balancer:
             return isinstance(scope, MeshPorts) and network.table.exists is None
 
         for scope, network in sorted(self._networks.items(), key=is_new_mesh, reverse=True):
-            place = _place(scope)
             network.backends.expire(_now())
-            if not network.ready or network.held:
-                continue
-            try:
-                if network.is_inherited:
-                    of_ports = isinstance(scope, MeshPorts)
-                    await network.connections.adopt(network.backends, _now(), of_ports=of_ports)
-                    network.is_inherited = False
-                if network.dirty:
-                    await self._update(place, network)
-                await network.connections.update(network.backends, self._routes(place), _now())
-            except NotFoundError:  # the router is gone; add_network() follows with the next one
-                network.ready = False
-            except asyncio.CancelledError:  # flush_ports() was cancelled.
-                network.rewrite()
-                self.updates.set()
-                raise
-            except SwarmError as error:
-                network.rewrite()
-                self.updates.failed(error, network=str(place))
+            if network.backends.changed or not network.is_deferred:
+                await self._write_table(scope, network)
         times = []
         for network in self._networks.values():
             times.append(network.backends.next_expiry())
             if network.ready and not network.held:
                 times.append(network.connections.next_due())
         return min((time - _now() for time in times if time), default=None)
+
+    async def _write_table(self, scope: Scope, network: _Network) -> None:
+        if not network.ready or network.held:
+            return
+        place = _place(scope)
+        try:
+            if network.is_deferred and place is not HOST:
+                network.undefer()
+                await self._dataplane.take_over(place)
+            if network.is_inherited:
+                of_ports = isinstance(scope, MeshPorts)
+                await network.connections.adopt(network.backends, _now(), of_ports=of_ports)
+                network.is_inherited = False
+            if network.dirty:
+                await self._update(place, network)
+            await network.connections.update(network.backends, self._routes(place), _now())
+        except NotFoundError:  # the router is gone; add_network() follows with the next one
+            network.ready = False
+        except asyncio.CancelledError:  # The caller of flush_ports() or take_over() was cancelled.
+            network.rewrite()
+            self.updates.set()
+            raise
+        except SwarmError as error:
+            network.rewrite()
+            self.updates.failed(error, network=str(place))
 
     def _routes(self, place: RouterOrHost) -> Routes | None:
         if place is not HOST:

@@ -282,6 +282,8 @@ class Answers:
         if running.dataplane is not None:
             problems = await running.dataplane.preflight() + await self._port_warnings()
             problems += engine_problems + member.engine.busy.problems()
+            if running.networks:
+                problems += await running.networks.local.takeover_warnings()
             if running.networks and any(own.is_overflow for own in running.networks.attachments()):
                 problems += (OVERFLOW,)
             for text, remedy in cgroups.missing_controllers().values():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import socket
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -49,7 +50,7 @@ class _Served:
 
     held: Held
     server: Server
-    table: Table
+    table: Table | None  # None until the redirect to inherited sockets has been checked
     dataplane: Dataplane | None = None
 
 
@@ -144,6 +145,9 @@ class DnsService:
     ) -> None:
         """Start the DNS server of a container, or change its networks and upstreams.
 
+        A server with inherited sockets starts without entering the container. The next call checks
+        its redirect.
+
         Args:
             key: identifies the container.
             netns_path: its network namespace, which is kept alive until :meth:`stop`.
@@ -175,7 +179,7 @@ class DnsService:
             parsed = parse_upstreams(upstreams, netns_path)
             self._require_group()
             served = self._served.get(key)
-            if served is not None and served.held.path == netns_path:
+            if served is not None and await _is_reachable(served, netns_path, replaces):
                 served.server.configure(networks, parsed, links)
                 served.server.admit = admit
                 if not awaits_links:
@@ -184,9 +188,12 @@ class DnsService:
                 self._keep(served)
                 return
             await self._close(key)
-            udp, tcp, table = await _open_sockets(
-                netns_path, replaces, self._inherited.pop(key, None)
-            )
+            inherited = self._inherited.pop(key, None)
+            sockets = () if inherited is None else inherited.sockets
+            if inherited is not None and inherited.path == netns_path:
+                (udp, tcp), table = sockets, None
+            else:
+                udp, tcp, table = await _open_sockets(netns_path, replaces, sockets)
             try:
                 server = Server(
                     names=self.names,
@@ -257,7 +264,7 @@ class DnsService:
     def _keep(self, served: _Served) -> None:
         """Schedule sending the sockets to the keeper, and register the table for repair."""
         self._park_soon(served.held.key)
-        if self.dataplane is not None and served.dataplane is not self.dataplane:
+        if served.table and self.dataplane is not None and served.dataplane is not self.dataplane:
             served.dataplane = self.dataplane
             self.dataplane.keep_table(ContainerNetns(served.held.path), served.table)
 
@@ -274,10 +281,21 @@ class DnsService:
         return served.held.path
 
 
+async def _is_reachable(served: _Served, netns_path: str, replaces: tuple[str, ...]) -> bool:
+    """Return whether a namespace's queries reach a server. An inherited redirect is repaired."""
+    if served.held.path != netns_path:
+        return False
+    if served.table is None:
+        copies = [sock.dup() for sock in served.held.sockets]  # The check may close them.
+        udp, tcp, table = await _open_sockets(netns_path, replaces, copies)
+        with udp, tcp:
+            served.table = table if udp in copies else None
+    return served.table is not None
+
+
 async def _open_sockets(
-    netns_path: str, replaces: tuple[str, ...], inherited: Held | None
+    netns_path: str, replaces: tuple[str, ...], sockets: Sequence[socket.socket]
 ) -> tuple[socket.socket, socket.socket, Table]:
-    sockets = () if inherited is None else inherited.sockets
     opening = asyncio.get_running_loop().run_in_executor(
         _redirecting, redirect.open_sockets, netns_path, replaces, sockets
     )

@@ -28,6 +28,9 @@ table. ``absent_peers`` decides how long they outlast their node.
 
 ``lans`` shares the names on macvlan and ipvlan networks, which the engine connects by itself.
 
+After a restart, requests begin once the saved state is loaded. ``takeover`` then checks the
+networks and containers that no request has needed.
+
 ``index`` finds the endpoints of a container or a task.
 
 ``ingress`` keeps the node on the ingress network. ``records`` converts an endpoint into

@@ -155,7 +155,7 @@ class Connector:
         async with self._store.lock(request.container_id):
             for attachment in self._local.attachments(request.container_id):
                 if attachment.network_id == assigned.network.id:
-                    return attachment
+                    return await self.complete(attachment)
             attachment = await self._connect(request, task_id, assigned)
             if was_expected and not self._expected.of_container(request.container_id):
                 # The engine must not start it now, because its replacement may be running.
@@ -174,6 +174,11 @@ class Connector:
             if task.bypasses_engine and connected:
                 request = dataclasses.replace(task.request, netns=connected[0].netns)
                 await self.attach_task(request, task.task_id, task.assigned)
+
+    async def complete(self, attachment: Attachment) -> Attachment:
+        """Answer a repeated attach, which an earlier agent may have left half done."""
+        await self._dataplane.take_over(attachment.network_id, [attachment.endpoint_id])
+        return attachment
 
     def check_attach(self, request: AttachRequest) -> None:
         """Raise SwarmError if the container cannot take a standalone endpoint."""

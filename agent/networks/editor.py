@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, Final
+
+import structlog
 
 from agent.dataplane import Dataplane
 from agent.networks.allocation import Allocations
@@ -12,6 +16,11 @@ from agent.networks.local import LocalNetworks
 from agent.networks.operations import Operations, operation
 from agent.networks.store import EndpointStore
 from swarm.model import TaskState
+
+MAX_DNS_UPDATES: Final = 32
+"""Number of DNS servers that are updated at once, and that a new container may have to wait for."""
+
+log = structlog.get_logger(component="networks")
 
 
 class EndpointEditor:
@@ -71,3 +80,15 @@ class EndpointEditor:
         """Start a container's DNS server if its namespace has just appeared."""
         async with self._store.lock(container_id):
             await self._dns.update(container_id)
+
+    async def refresh_dns_of(self, container_ids: Iterable[str]) -> None:
+        """Start or update the DNS servers of many containers, and log the failures."""
+        slots = asyncio.Semaphore(MAX_DNS_UPDATES)
+
+        async def refresh(container_id: str) -> None:
+            async with slots:
+                await self.refresh_dns(container_id)
+
+        updates = map(refresh, container_ids)
+        for error in filter(None, await asyncio.gather(*updates, return_exceptions=True)):
+            log.warning("dns.update.failed", reason=str(error))

@@ -14,13 +14,14 @@ import structlog
 
 from agent.balancer import Balancer
 from agent.dataplane import Dataplane, VxlanCounters, WantedState
+from agent.dataplane.model import ReconcileReport
 from agent.dataplane.names import outbound_name
 from agent.dns import records
 from agent.dns.names import NameTable
 from agent.gossip import Gossip, TableChange
 from agent.lifecycle.supervision import RetryLoop, Throttle
 from agent.networks.announcements import Announcements
-from agent.networks.attachment import Attachment
+from agent.networks.attachment import Attachment, Exposure
 from agent.networks.exchange import EndpointExchange
 from agent.networks.files import NetworkFiles
 from agent.networks.index import AttachmentIndex, oldest_first
@@ -33,14 +34,24 @@ from agent.networks.service_names import ServiceNames
 from agent.policy import Policies
 from agent.ports.mesh import RoutingMesh
 from agent.session.service import Session
+from agent.watched import wait_for
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError
 from swarm.model import Network, Node
 from swarm.reports.facts import PolicyFacts
+from swarm.reports.problems import Problem
 from swarm.util.ip import IPAddress
 from swarm.util.lookup import lookup
 
 REMOTE_RETRY: Final = 5.0
 """Delay before retrying a remote endpoint that the kernel rejected, in seconds."""
+
+TAKEOVER_WAIT: Final = 2.0
+"""Seconds for which a diagnosis waits for the takeover, which is enough on a small host."""
+
+_UNCHECKED: Final = Problem(
+    text="the daemon has restarted, and has not checked all networks and containers yet",
+    remedy="run this command again in a minute",
+)
 
 log = structlog.get_logger(component="networks")
 
@@ -54,7 +65,8 @@ class LocalNetworks:
         by_id: the overlay networks.
         index: their endpoints on this node.
         lans: the macvlan and ipvlan networks.
-        restored: set once the endpoints of an earlier agent have been taken over.
+        restored: set once the endpoints of an earlier agent are loaded, and requests may begin.
+        taken_over: set once all of them have been compared with the kernel.
         may_announce: set once their tasks have been reviewed. Gossip must not start earlier.
     """
 
@@ -80,6 +92,7 @@ class LocalNetworks:
         self.by_id: dict[str, LocalNetwork] = {}
         self.index = AttachmentIndex()
         self.restored = asyncio.Event()
+        self.taken_over = asyncio.Event()
         self.may_announce = asyncio.Event()
         self._announcements = Announcements()
         self._own_entries: dict[str, OwnEntries] = {}
@@ -108,6 +121,11 @@ class LocalNetworks:
         yield self._removals.error
         for part in (self.mesh, self.balancer, self.policy, self._routes, self.exchange, self):
             yield part.updates.error
+
+    async def takeover_warnings(self) -> tuple[Problem, ...]:
+        """Wait briefly for the takeover after a restart, and return a warning if it continues."""
+        await wait_for(self.taken_over, TAKEOVER_WAIT)
+        return () if self.taken_over.is_set() else (_UNCHECKED,)
 
     async def run(self) -> None:
         """Pass remote endpoints and routes on to the data plane until cancelled."""
@@ -172,6 +190,7 @@ class LocalNetworks:
                     self.files.save_network(network)
                 elif local.is_outdated_by(network):
                     await self._update_network(local, network)
+                self.balancer.resume(network.id)  # Its old table may lead to a reused address.
                 yield local
             finally:
                 if not local.attachments and not local.ingress and not local.awaited:
@@ -319,7 +338,7 @@ class LocalNetworks:
         return gone
 
     async def _reconcile(self) -> set[str]:
-        """Apply the saved state to the kernel, and return the ids of unrecoverable endpoints."""
+        """Give the data plane the saved state, and return the ids of unrecoverable endpoints."""
         networks = tuple(self.by_id.values())
         vips = {network.id: self.balancer.vips(network.id) for network in networks}
         all_vips = list(self.ingress.vips)
@@ -334,7 +353,8 @@ class LocalNetworks:
                 peers=tuple(endpoint for network in networks for endpoint in network.remote),
                 vips=tuple(all_vips),
                 routes=tuple(routes),
-            )
+            ),
+            defer=True,
         )
         log.info(
             "dataplane.reconciled",
@@ -344,14 +364,24 @@ class LocalNetworks:
             gone=len(report.gone),
             removed=len(report.removed),
         )
-        for endpoint in filter(None, map(self.attachment, report.gone)):
-            self.by_id[endpoint.network_id].withdraw(endpoint)  # before the balancer writes it
+        gone = self.apply_report(report)
+        rebuilt = {own.network_id for own in self.index.select(report.attached)}
         for network in networks:
             network.remote.changed.clear()
             self.balancer.add_network(network.id, vips[network.id])
+            is_serving = all(network.exposure(id_) is Exposure.FULL for id_ in network.attachments)
+            if is_serving and network.id in report.pending and network.id not in rebuilt:
+                self.balancer.defer(network.id)
+        return gone
+
+    def apply_report(self, report: ReconcileReport) -> set[str]:
+        """Record the findings of the takeover, and return the ids of unrecoverable endpoints."""
+        for endpoint in self.index.select(report.gone):
+            self.by_id[endpoint.network_id].withdraw(endpoint)  # before the balancer writes it
         for failure in report.failed:
             log.error("reconcile.failed", kind=failure.kind, id=failure.id, reason=failure.text)
-        self._unrestored = {item.id: item.text for item in report.failed if item.kind == "network"}
+            if failure.kind == "network" and failure.id in self.by_id:
+                self._unrestored[failure.id] = failure.text
         return {*report.gone, *(item.id for item in report.failed if item.kind == "endpoint")}
 
     def attachments(self, container_id: str | None = None) -> list[Attachment]:

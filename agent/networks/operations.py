@@ -8,6 +8,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import structlog
 
+from agent.watched import Changes
 from swarm.errors import InvariantError, PreconditionError, UnavailableError
 
 P = ParamSpec("P")
@@ -26,6 +27,12 @@ class Operations:
 
     def __init__(self) -> None:
         self.group: asyncio.TaskGroup | None = None
+        self._awaited = 0
+        self._ended = Changes()
+
+    async def idle(self, seconds: float) -> None:
+        """Wait until no caller waits for an operation, but no longer than ``seconds``."""
+        await self._ended.until(lambda: not self._awaited, seconds)
 
     async def run(self, operation: Coroutine[Any, Any, T]) -> T:
         """Run an operation, and return its result or propagate its exception."""
@@ -33,7 +40,12 @@ class Operations:
             operation.close()
             raise PreconditionError("this node's networks are not running")
         task = self.group.create_task(_outcome(operation))
-        await asyncio.wait((task,))
+        self._awaited += 1
+        try:
+            await asyncio.wait((task,))
+        finally:
+            self._awaited -= 1
+            self._ended.notify()
         if task.cancelled():
             raise UnavailableError("the daemon is shutting down")
         result = task.result()

@@ -22,6 +22,7 @@ from agent.networks.lans import Lans, lan_files
 from agent.networks.local import LocalNetworks
 from agent.networks.networks import Networks
 from agent.networks.operations import Operations
+from agent.networks.takeover import BackgroundTakeover
 from agent.networks.unconfirmed import UnconfirmedEndpoints
 from agent.ports.allowlist_filter import ClientFilter
 from agent.ports.held_ports import HeldPorts
@@ -99,6 +100,7 @@ class NetworkService:
         self.networks = Networks(local, dataplane, allocations, ports, clients, servers, operations)
         self.events = ManagerEvents(self.networks, session, allocations, operations)
         self._unconfirmed = UnconfirmedEndpoints(self.networks, session, watcher)
+        self._takeover = BackgroundTakeover(self.networks, dataplane, operations)
         self._parts = (balancer, local.policy, ports, mesh, allocations, local.service_names)
 
     async def run(self, waiting_for: Callable[[str], None]) -> None:
@@ -124,6 +126,7 @@ class NetworkService:
                         await self._unconfirmed.adopt()
                     waiting_for("the containers' interfaces")
                     await self._restore()
+                    group.create_task(self._takeover.run())
                     waiting_for("the routing mesh")
                     await self._mesh.update()
                 self._held.restored()
@@ -143,7 +146,7 @@ class NetworkService:
                 self._held.close()
 
     async def _restore(self) -> None:
-        """Take over the endpoints of an earlier agent without interrupting their traffic."""
+        """Load an earlier agent's endpoints into the data plane, and publish their ports again."""
         gone = await self.networks.local.restore()
         self.endpoints_gone(gone)
         running = [saved for saved in self.networks.attachments() if saved.endpoint_id not in gone]
@@ -153,13 +156,6 @@ class NetworkService:
                 self._allocations.report(
                     attachment.attachment_id, TaskState.RUNNING, attachment.shown_id
                 )
-        self._operations.start(
-            self._restore_dns([*running, *self.networks.local.lans.attachments()])
-        )
-
-    async def _restore_dns(self, running: list[Attachment]) -> None:
-        await self._refresh_dns(running)
-        self._dns.restored()
 
     async def _follow_name_servers(self) -> None:
         """Propagate changes to the host's name servers (by DHCP or a VPN) to containers."""
@@ -172,9 +168,7 @@ class NetworkService:
                 await self._refresh_dns(self.networks.attachments())
 
     async def _refresh_dns(self, attachments: list[Attachment]) -> None:
-        updates = map(self.networks.editor.refresh_dns, {own.container_id for own in attachments})
-        for error in filter(None, await asyncio.gather(*updates, return_exceptions=True)):
-            log.warning("dns.update.failed", reason=str(error))
+        await self.networks.editor.refresh_dns_of({own.container_id for own in attachments})
 
     def endpoints_gone(self, endpoint_ids: Iterable[str]) -> None:
         """Detach endpoints whose network namespace has disappeared."""

@@ -187,7 +187,7 @@ async def _attach(networks: Networks, request: AttachRequest) -> Attachment:
     for attachment in networks.attachments(request.container_id):
         if attachment.interface == request.interface:
             if (attachment.netns, attachment.target) == (request.netns, request.target):
-                return attachment
+                return await networks.connector.complete(attachment)
             # The runtime was killed, and starts the container again in another namespace.
             await networks.detacher.detach_interface(request.container_id, request.interface)
     has_route = await asyncio.to_thread(has_default_route, request.netns)

@@ -33,6 +33,7 @@ from agent.dns import redirect, server
 from agent.dns.names import NameRecord, NameTable
 from agent.dns.service import DnsService
 from agent.keeper import keeper
+from agent.keeper.protocol import DNS, Held
 from agent.linux.descriptors import FIRST_HIGH
 from agent.linux.rtnetlink import loopback_up
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
@@ -61,8 +62,8 @@ def make_names() -> NameTable:
 
 
 @asynccontextmanager
-async def running(names: NameTable | None = None) -> AsyncIterator[DnsService]:
-    service = DnsService(names or make_names(), rng=random.Random(3))
+async def running(names: NameTable | None = None, **options) -> AsyncIterator[DnsService]:
+    service = DnsService(names or make_names(), rng=random.Random(3), **options)
     task = asyncio.ensure_future(service.run())
     await service.ready.wait()
     try:
@@ -219,6 +220,26 @@ async def test_clients_with_an_open_socket_survive_a_restart(netns: str) -> None
             resolver.send(query.to_wire())
             reply = dns.message.from_wire(await asyncio.to_thread(resolver.recv, 512))
             assert texts(reply) == ["10.0.2.9"]
+
+
+@pytest.mark.parametrize("is_intact", [True, False])
+async def test_inherited_sockets_are_served_before_their_redirect_is_checked(
+    netns, tmp_path, is_intact
+):
+    previous = keeper.SocketKeeper(tmp_path)
+    sockets = redirect.open_sockets(netns)[:2]
+    previous.inherited[DNS]["c1"] = Held(DNS, "c1", netns, ((), ()), sockets)
+    async with running(keeper=previous) as service:
+        with mock.patch.object(redirect, "open_sockets", wraps=redirect.open_sockets) as entered:
+            await service.serve("c1", netns, networks=("n1",))
+            assert texts(await ask(netns, "db")) == ["10.0.1.9"]
+            assert not entered.called
+        if not is_intact:
+            redirect.remove(netns)
+        await service.serve("c1", netns, networks=("n2",))
+        assert (sockets[0].fileno() >= 0) is is_intact
+        for tcp in (False, True):
+            assert texts(await ask(netns, "db", tcp=tcp)) == ["10.0.2.9"]
 
 
 def _open_and_close(netns: str, *others: str) -> None:

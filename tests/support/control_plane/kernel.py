@@ -106,7 +106,7 @@ class Kernel:
         router = self._router(network_id)
         router.vips = (router.vips | set(add)) - set(remove)
 
-    def reconcile(self, wanted):
+    def reconcile(self, wanted, *, defer):
         """Adopt even an endpoint without a namespace file, whose link the keeper's sockets hold."""
         linked = {each for router in self.routers.values() for each in router.endpoints}
         tables = {network_id: router.tables for network_id, router in self.routers.items()}
@@ -119,7 +119,8 @@ class Kernel:
             self.routers[network_id].vips.add(vip)
         if any(map(_is_gone, wanted.endpoints)):
             self.world.after(0.5, self.namespace_removed)
-        return ReconcileReport(gone=self.forget_gone(besides=linked))
+        pending = tuple(each for each in self.routers if defer and each in tables)
+        return ReconcileReport(gone=self.forget_gone(besides=linked), pending=pending)
 
     # In place of the table writer. Only routers have tables.
 
@@ -158,8 +159,8 @@ class _NoConnections(int):
 
 
 def _in_kernel(name):
-    async def call(self, *args):
-        return await self._call(name, partial(getattr(self._kernel, name), *args))
+    async def call(self, *args, **options):
+        return await self._call(name, partial(getattr(self._kernel, name), *args, **options))
 
     return call
 
@@ -201,6 +202,8 @@ class Dataplane:
     change_remote_endpoints = _in_kernel("change_remote_endpoints")
     change_vips = _in_kernel("change_vips")
     reconcile = _in_kernel("reconcile")
+    take_over = _without_effect("take_over")
+    continue_takeover = _without_effect("continue_takeover", ReconcileReport())
     preflight = _without_effect("preflight", ())
     set_keys = _without_effect("set_keys")
     set_members = _without_effect("set_members")

@@ -300,13 +300,19 @@ class FakeDataplane:
         self.updated.set()
         return tuple(refused)
 
-    async def reconcile(self, wanted: WantedState) -> ReconcileReport:
+    async def reconcile(self, wanted: WantedState, *, defer: bool) -> ReconcileReport:
         self.wanted = wanted
         self.networks = {each.id: each for each in wanted.networks}
         gone = tuple(each.id for each in wanted.endpoints if each.id not in self.kernel)
         self.endpoints = {each.id: each for each in wanted.endpoints if each.id in self.kernel}
         self.peers = {(each.network_id, each.ip): each for each in wanted.peers}
         return ReconcileReport(adopted=tuple(self.endpoints), gone=gone, failed=self.failed)
+
+    async def take_over(self, network_id: str, endpoint_ids: Any = ()) -> None:
+        """Nothing is deferred."""
+
+    async def continue_takeover(self) -> ReconcileReport:
+        return ReconcileReport()
 
     async def counters(self, network_id: str) -> VxlanCounters:
         raise NotFoundError(network_id)

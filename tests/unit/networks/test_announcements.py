@@ -340,9 +340,9 @@ async def test_a_task_without_a_process_is_no_backend_while_the_kernel_is_adopte
     reconcile = restarted.dataplane.reconcile
     names = []
 
-    async def look_first(wanted):
+    async def look_first(wanted, **options):
         names.append(restarted.dns.names.lookup([network().id], "tasks.web", "A"))
-        return await reconcile(wanted)
+        return await reconcile(wanted, **options)
 
     restarted.dataplane.reconcile = look_first
     async with gossiping(restarted):

@@ -1,0 +1,70 @@
+"""Takes over, in the background, what a previous agent has left and no request has needed yet."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+import structlog
+
+from agent.dataplane import Dataplane
+from agent.dataplane.takeover import CONTAINERS_PER_STEP
+from agent.networks.networks import Networks
+from agent.networks.operations import Operations
+
+MAX_YIELD: Final = 0.5
+"""Seconds for which each step waits for requests to end, so that they cannot starve it."""
+
+log = structlog.get_logger(component="networks")
+
+
+class BackgroundTakeover:
+    """Goes through the networks and containers in small steps, which give way to requests."""
+
+    def __init__(self, networks: Networks, dataplane: Dataplane, operations: Operations) -> None:
+        self._networks = networks
+        self._local = networks.local
+        self._dataplane = dataplane
+        self._operations = operations
+
+    async def run(self) -> None:
+        """Take over everything that is left, and return."""
+        started = time.monotonic()
+        async with asyncio.TaskGroup() as group:  # A stall of one must not stop the other.
+            group.create_task(self._take_over_dns())
+            group.create_task(self._take_over_networks())
+        self._local.taken_over.set()
+        log.info("takeover.finished", seconds=round(time.monotonic() - started, 1))
+
+    async def _take_over_dns(self) -> None:
+        """Answer on all inherited sockets, and then check the containers' redirects.
+
+        The first part gives way to nothing, because the keeper does not learn of new names.
+        """
+        await self._networks.editor.refresh_dns_of(self._containers())
+        self._networks.dns.restored()
+        await self._local.restored.wait()
+        containers = self._containers()
+        for start in range(0, len(containers), CONTAINERS_PER_STEP):
+            await self._operations.idle(MAX_YIELD)
+            batch = containers[start : start + CONTAINERS_PER_STEP]
+            await self._networks.editor.refresh_dns_of(batch)
+
+    def _containers(self) -> list[str]:
+        attachments = (*self._local.attachments(), *self._local.lans.attachments())
+        return list(dict.fromkeys(own.container_id for own in attachments))
+
+    async def _take_over_networks(self) -> None:
+        """Check the routers and their services, and then the interfaces in the containers."""
+        await self._local.restored.wait()
+        for network in self._local.in_use():
+            await self._operations.idle(MAX_YIELD)
+            await self._local.balancer.take_over(network.id)
+        while True:
+            await self._operations.idle(MAX_YIELD)
+            report = await self._dataplane.continue_takeover()
+            for endpoint_id in self._local.apply_report(report):
+                self._operations.start(self._networks.detacher.detach(endpoint_id))
+            if not report.pending:
+                return
