@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Collection
 from pathlib import Path
 
@@ -19,10 +20,17 @@ def empty_namespaces(paths: Collection[str]) -> set[str]:
     """
     if not paths:
         return set()
-    in_use = {_identity(process / "ns/net") for process in Path("/proc").glob("[0-9]*")}
-    unused = (path for path in paths if _identity(Path(path)) not in in_use | {None})
-    empty = {path for path in unused if not _has_server(path)}
-    return empty | {path for path in paths if _was_removed(Path(path))}
+    # A full host has thousands of processes, for which pathlib takes longer than the kernel.
+    pids = filter(str.isdecimal, os.listdir("/proc"))  # noqa: PTH208
+    in_use = {_identity(f"/proc/{pid}/ns/net") for pid in pids}
+
+    def is_empty(path: str) -> bool:
+        identity = _identity(path)
+        if identity is None:
+            return _was_removed(Path(path))
+        return identity not in in_use and not _has_server(path)
+
+    return set(filter(is_empty, paths))
 
 
 def _was_removed(path: Path) -> bool:
@@ -38,9 +46,9 @@ def _was_removed(path: Path) -> bool:
     return False
 
 
-def _identity(path: Path) -> tuple[int, int] | None:
+def _identity(path: str | Path) -> tuple[int, int] | None:
     try:
-        status = path.stat()
+        status = os.stat(path)  # noqa: PTH116
     except OSError:
         return None
     return status.st_dev, status.st_ino
