@@ -10,7 +10,7 @@ idempotent, and a restarted agent adopts the containers that it finds.
 
 ::
 
-    plane = Dataplane(DataplaneSettings(vtep=..., run_dir=...))
+    plane = Dataplane(DataplaneSettings(vtep=..., run_dir=...), gone=..., ...)
     async with asyncio.TaskGroup() as group:
         group.create_task(plane.run())
         await plane.ready()

@@ -116,9 +116,9 @@ class Dataplane:
         self,
         settings: DataplaneSettings,
         *,
-        gone: Callable[[tuple[str, ...]], None] = lambda _: None,
-        routes_changed: Callable[[], None] = lambda: None,
-        problem_changed: Callable[[], None] = lambda: None,
+        gone: Callable[[tuple[str, ...]], None],
+        routes_changed: Callable[[], None],
+        problem_changed: Callable[[], None],
         esp_socket: KeptSocket | None = None,
     ) -> None:
         self._settings = settings

@@ -21,7 +21,12 @@ async def remove_dataplane(run_dir: Path, address: str) -> None:
     ``address`` is an address of this host.
     """
     vtep = ipaddress.ip_address(address)
-    dataplane = Dataplane(DataplaneSettings(vtep=vtep, run_dir=run_dir))
+    dataplane = Dataplane(
+        DataplaneSettings(vtep=vtep, run_dir=run_dir),
+        gone=lambda _: None,
+        problem_changed=lambda: None,
+        routes_changed=lambda: None,
+    )
     mesh = RoutingMesh(
         dataplane,
         Balancer(dataplane),

@@ -54,8 +54,8 @@ class TableWriter:
         self,
         run: Callable[[Place, Callable[[Nftables], object]], object],
         state_dir: Path | None = None,
-        companion: Callable[[Place], Table | None] = lambda _: None,
         *,
+        companion: Callable[[Place], Table | None],
         use_netlink: bool = True,
     ) -> None:
         self._use_netlink = use_netlink

@@ -108,7 +108,9 @@ async def _agent(
         keeper=lambda: None,
         problem=str,
     )
-    dataplane = Dataplane(settings)
+    dataplane = Dataplane(
+        settings, gone=lambda _: None, problem_changed=lambda: None, routes_changed=lambda: None
+    )
     dns = DnsService(NameTable(), rng=random.SystemRandom())
     docker = DryDocker(options.engine or Path())
     async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:

@@ -97,7 +97,7 @@ def _floor() -> float:
 def _services(size: int) -> tuple[float, float]:
     """Return milliseconds for all rules anew, and for one change after that."""
     nft, backends, table = Nftables(), BackendTable(), ServiceTable(VIRTUAL_ADDRESSES)
-    keeper = TableWriter(lambda _, step: step(nft))
+    keeper = TableWriter(lambda _, step: step(nft), companion=lambda _: None)
     for number in range(size):
         for slot in range(BACKENDS):
             backends.put(f"{number} {slot}", _backend(number, slot), 0.0)

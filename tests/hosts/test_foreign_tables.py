@@ -257,7 +257,7 @@ def nft():
 
 def test_a_table_of_ours_that_crashes_the_library_is_rewritten(nft, newer, newer_rule):
     table = Table(name="inet overswarm-test", chains={"c": Chain(rules=("tcp dport 1 drop",))})
-    writer = TableWriter(lambda _, step: step(nft))
+    writer = TableWriter(lambda _, step: step(nft), companion=lambda _: None)
     writer.put(HOST, table, {})
     intact = nft.script(table.name)
     newer(f"add rule {table.name} c {newer_rule}")
@@ -270,7 +270,7 @@ def test_a_users_rule_that_crashes_the_library_stays_and_is_reported(
 ):
     table = PUBLISHED_PORTS.table
     newer(f"table {table.name} {{ chain user {{ {newer_rule}; }}; }}")
-    writer = TableWriter(lambda _, step: step(nft), tmp_path)
+    writer = TableWriter(lambda _, step: step(nft), tmp_path, companion=lambda _: None)
     writer.put(HOST, table, {})
     repairs, (failure,) = writer.check(HOST)
     assert repairs == 0

@@ -94,7 +94,7 @@ class OutboundAccess:
         settings: DataplaneSettings,
         runner: PlanRunner,
         forwarding: ForwardingControl,
-        unmanaged: Callable[[], Container[str]] = frozenset,
+        unmanaged: Callable[[], Container[str]],
     ) -> None:
         self._unmanaged = unmanaged
         self._settings = settings

@@ -130,9 +130,7 @@ class Kernel:
     The constructor calls ``on_adopted`` for each router of an earlier agent.
     """
 
-    def __init__(
-        self, settings: DataplaneSettings, on_adopted: Callable[[], None] = lambda: None
-    ) -> None:
+    def __init__(self, settings: DataplaneSettings, on_adopted: Callable[[], None]) -> None:
         self._settings = settings
         self._fast = FastPath(port=settings.port, group=DEVICE_GROUP)
         self._host = own_netns()

@@ -129,7 +129,15 @@ class Host:
             raise_limits=False,
             fast_path=cluster.fast_path[self.number],
         )
-        self.plane, dns = Dataplane(settings), DnsService(NameTable(), rng=random.Random(1))
+        self.plane, dns = (
+            Dataplane(
+                settings,
+                gone=lambda _: None,
+                problem_changed=lambda: None,
+                routes_changed=lambda: None,
+            ),
+            DnsService(NameTable(), rng=random.Random(1)),
+        )
         dns.dataplane, session = self.plane, FakeSession([])
         session.up.set()
         ingress = _assigned(cluster.ingress, cluster.ingress.addresses(200 + self.number))

@@ -32,7 +32,7 @@ def start(nft, tmp_path, monkeypatch):
     monkeypatch.setattr(user_rules, "DISK_TIMEOUT", 120)
 
     def start():
-        writer = TableWriter(lambda _, step: step(nft), tmp_path)
+        writer = TableWriter(lambda _, step: step(nft), tmp_path, companion=lambda _: None)
         writer.put(HOST, PUBLISHED_PORTS.table, {})
         return writer
 

@@ -29,7 +29,7 @@ def nft(netns):
 
 @pytest.fixture
 def writer(nft):
-    return TableWriter(lambda _, step: step(nft))
+    return TableWriter(lambda _, step: step(nft), companion=lambda _: None)
 
 
 def test_every_kind_of_change_is_found_and_undone_and_logs_stay(nft, writer):

@@ -31,7 +31,12 @@ class RunningDataplane:
 
         self.loop = asyncio.new_event_loop()
         self.gone: list[str] = []
-        self.plane = Dataplane(settings, gone=self.gone.extend)
+        self.plane = Dataplane(
+            settings,
+            gone=self.gone.extend,
+            problem_changed=lambda: None,
+            routes_changed=lambda: None,
+        )
         self.new_macs: dict[str, str] = {}
         self.plane.on_new_mac = self.new_macs.__setitem__
         self.version = settings.vtep.version
@@ -366,7 +371,7 @@ def ipsec(settings: Any, operations: Any = (), wanted: Any = None) -> tuple[dict
     from agent.dataplane.kernel.kernel import Kernel
     from agent.dataplane.plan.objects import ENCRYPTION
 
-    kernel = Kernel(settings)
+    kernel = Kernel(settings, on_adopted=lambda: None)
     try:
         kernel.apply(ENCRYPTION, operations)
         return kernel.observe(ENCRYPTION, wanted or {}), encryption()

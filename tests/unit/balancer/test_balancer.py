@@ -25,7 +25,9 @@ class FakeDataplane:
 
     def __init__(self) -> None:
         self.accepted: list[str] = []
-        self.keeper = TableWriter(lambda _, step: step(self), use_netlink=False)
+        self.keeper = TableWriter(
+            lambda _, step: step(self), use_netlink=False, companion=lambda _: None
+        )
         self.vips: set[IPAddress] = set()
 
     def watch(self, callback: Callable[[str], None]) -> None:

@@ -44,7 +44,9 @@ class FakeKernel:
         self.rules: dict[str, str] = {}
         self.counters: Counter[str] = Counter()
         self.commands = ""
-        self.keeper = TableWriter(lambda _, step: step(self), use_netlink=False)
+        self.keeper = TableWriter(
+            lambda _, step: step(self), use_netlink=False, companion=lambda _: None
+        )
 
     def write(self, update: Update | None) -> str:
         """Pass an update to a keeper; return its commands."""

@@ -30,7 +30,7 @@ from swarm.settings.routes import HostRoute
 @pytest.fixture
 def outbound(settings: DataplaneSettings, kernel: Any) -> OutboundAccess:
     runner = PlanRunner(kernel)
-    return OutboundAccess(settings, runner, ForwardingControl(runner))
+    return OutboundAccess(settings, runner, ForwardingControl(runner), unmanaged=frozenset)
 
 
 def only(objects: Any, kind: type) -> Any:
@@ -119,7 +119,7 @@ def test_all_addresses_of_a_chosen_pool_in_use(
     """The last one is not assigned, because it is the broadcast address."""
     runner = PlanRunner(kernel)
     chosen = replace(settings, outbound_pool=ipaddress.IPv4Network("100.70.1.0/24"))
-    outbound = OutboundAccess(chosen, runner, ForwardingControl(runner))
+    outbound = OutboundAccess(chosen, runner, ForwardingControl(runner), unmanaged=frozenset)
     for number in range(2, 255):
         outbound.add(make.endpoint(1, number, out=True))
     assert str(*outbound.addresses(make.endpoint(1, 254).id)) == "100.70.1.254"

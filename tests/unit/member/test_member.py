@@ -337,7 +337,9 @@ async def test_only_the_member_reports_a_lost_address(tmp_path: Path) -> None:
         parts=MemberParts(routes_label=str),
     )
     settings = DataplaneSettings(vtep=ipaddress.ip_address("192.0.2.1"), run_dir=tmp_path / "run")
-    running.dataplane = running._started_dataplane = Dataplane(settings)
+    running.dataplane = running._started_dataplane = Dataplane(
+        settings, gone=lambda _: None, problem_changed=lambda: None, routes_changed=lambda: None
+    )
     running.dataplane._set_problem("eth0 is down")
     assert running.problem == "eth0 is down"
     running.dataplane._set_problem(missing_address(settings))
