@@ -83,21 +83,22 @@ def _multicast_dropped(nft: Nftables) -> int:
     tables: dict[str, tuple[str, ...]] = {f"bridge {TABLE}": bridge_rules.COUNTING_CHAINS}
     for family in IP.values():
         tables[f"{family} {MULTICAST_TABLE}"] = multicast.COUNTING_CHAINS
-    dropped = 0
-    for table, chains in tables.items():
-        with contextlib.suppress(NftablesError):  # the network has no such table
-            for chain in chains:
-                dropped += multicast.dropped_packets(nft.query(f"list chain {table} {chain}"))
-    return dropped
+    return sum(_dropped(nft, table, chains) for table, chains in tables.items())
 
 
 def _macs_dropped(nft: Nftables) -> int:
     """Return the number of frames that a bridge has dropped because their source MAC was new."""
-    try:
-        listing = nft.query(f"list chain bridge {TABLE} {bridge_rules.LEARNING_CHAIN}")
-    except NftablesError:  # the network is routed
-        return 0
-    return multicast.dropped_packets(listing)
+    return _dropped(nft, f"bridge {TABLE}", [bridge_rules.LEARNING_CHAIN])
+
+
+def _dropped(nft: Nftables, table: str, chains: Iterable[str]) -> int:
+    """Return the sum of the counters in some chains, or 0 if the router lacks their table."""
+    dropped = 0
+    with contextlib.suppress(NftablesError):  # Another program may have deleted a chain.
+        if nft.has_table(*table.split()):  # This costs far less than a listing that fails.
+            for chain in chains:
+                dropped += multicast.dropped_packets(nft.query(f"list chain {table} {chain}"))
+    return dropped
 
 
 def find_underlay(address: IPAddress) -> Link | None:
