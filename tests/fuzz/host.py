@@ -177,6 +177,7 @@ def docker_plugin(data: bytes) -> None:
             gate,
             joining=joining,
             settled=settled,
+            checks_mac=lambda: True,
             removing=lambda _: asyncio.sleep(0),
             data_root=lambda: asyncio.sleep(0, "/nowhere"),
             name_servers=lambda: asyncio.sleep(0, ()),
