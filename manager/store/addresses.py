@@ -222,7 +222,9 @@ class AddressPool:
         """Return an integer address as text, with the prefix length."""
         return f"{self.address(number)}/{self.subnet.prefixlen}"
 
-    def next_free(self, now: int, is_reserved: Callable[[int], bool]) -> int | None:
+    def next_free(
+        self, now: int, is_reserved: Callable[[int], bool] = lambda _: False
+    ) -> int | None:
         """Return the next free address after the last allocated one, or None if there is none.
 
         Recently freed addresses are skipped. If no others are left, the one freed first is

@@ -28,7 +28,7 @@ def small() -> AddressPool:
 def allocate_all(pool: AddressPool) -> list[int]:
     """Allocate everything that is free; return the allocate_all octets in order."""
     octets = []
-    while (number := pool.next_free(0, is_reserved=lambda _: False)) is not None:
+    while (number := pool.next_free(0)) is not None:
         pool.take(number, "task", UndoLog(), in_order=True)
         octets.append(number & 0xFF)
     return octets
@@ -37,7 +37,7 @@ def allocate_all(pool: AddressPool) -> list[int]:
 def test_addresses_are_allocated_in_order_until_none_is_left() -> None:
     pool = small()
     assert allocate_all(pool) == [2, 3, 4, 5, 6]
-    assert pool.next_free(0, is_reserved=lambda _: False) is None
+    assert pool.next_free(0) is None
     assert pool.used == pool.size == 6
 
 
@@ -47,14 +47,14 @@ def test_allocation_continues_after_the_last_address() -> None:
     for octet in (2, 3):
         pool.take(base + octet, "task", UndoLog(), in_order=True)
     pool.release(base + 2, 0, UndoLog())
-    assert pool.next_free(10 * REST_NS, is_reserved=lambda _: False) == base + 4
+    assert pool.next_free(10 * REST_NS) == base + 4
 
 
 def test_a_requested_address_does_not_move_the_cursor() -> None:
     pool = small()
     base = int(pool.subnet.network_address)
     pool.take(base + 5, "task", UndoLog(), in_order=False)
-    assert pool.next_free(0, is_reserved=lambda _: False) == base + 2
+    assert pool.next_free(0) == base + 2
 
 
 def test_freed_addresses_rest() -> None:
@@ -64,11 +64,11 @@ def test_freed_addresses_rest() -> None:
     allocate_all(pool)
     pool.release(base + 4, 100, UndoLog())
     pool.release(base + 2, 200, UndoLog())
-    assert pool.next_free(300, is_reserved=lambda _: False) == base + 4
+    assert pool.next_free(300) == base + 4
     pool.release(base + 6, 90 + REST_NS, UndoLog())
     # .4 has rested, .2 and .6 have not: order alone would say .2.
-    assert pool.next_free(150 + REST_NS, is_reserved=lambda _: False) == base + 4
-    assert pool.next_free(250 + REST_NS, is_reserved=lambda _: False) == base + 2
+    assert pool.next_free(150 + REST_NS) == base + 4
+    assert pool.next_free(250 + REST_NS) == base + 2
 
 
 def test_the_range_limits_automatic_allocation_only() -> None:
@@ -94,7 +94,7 @@ def test_ipv6_has_no_broadcast_address() -> None:
 def test_rested_addresses_are_forgotten() -> None:
     pool = AddressPool(IPAMConfig(subnet="10.0.0.0/16", gateway="10.0.0.1"))
     for step in range(1000):
-        number = pool.next_free(step * REST_NS // 10, is_reserved=lambda _: False)
+        number = pool.next_free(step * REST_NS // 10)
         assert number is not None
         pool.take(number, "task", UndoLog(), in_order=True)
         pool.release(number, step * REST_NS // 10, UndoLog())
