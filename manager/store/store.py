@@ -174,7 +174,10 @@ class Store:
             self._requests[key] = write
             done.add_done_callback(lambda _: self._requests.pop(key, None))
         with self.progress.waiting():
-            return await asyncio.shield(write.done)  # others may wait for the same request
+            # Others may wait for the same request, so it must outlast this caller. Since Python
+            # 3.14, asyncio.shield would report its failure as an unhandled error.
+            await asyncio.wait((write.done,))
+        return write.done.result()
 
     async def run(self, log: ReplicatedLog) -> None:
         """Commit queued writes to the log until cancelled.

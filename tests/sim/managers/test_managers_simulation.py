@@ -16,3 +16,7 @@ def test_raft_cores_survive_all_faults(block: range) -> None:
 @pytest.mark.parametrize("block", seeds.blocks(quick=2, long=20, size=10))
 def test_managers_survive_all_faults(block: range) -> None:
     seeds.run(scenario.simulate, block)
+
+
+def test_an_abandoned_write_is_no_unhandled_error_when_its_manager_stops() -> None:
+    scenario.simulate(4939490)
