@@ -106,8 +106,7 @@ def run(scenario: Callable[[], Coroutine[Any, Any, None]], loop: Any) -> None:
 
     with warnings.catch_warnings():
         if loop is asyncio.new_event_loop:
-            # CPython before 3.12 forgets connections that are accepted while the server closes
-            # (gh-109564).
+            # CPython forgets connections that are accepted while the server closes (gh-109564).
             warnings.simplefilter("ignore", ResourceWarning)
         with asyncio.Runner(loop_factory=loop) as runner:
             runner.run(settled())
