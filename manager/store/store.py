@@ -174,7 +174,7 @@ class Store:
             self._requests[key] = write
             done.add_done_callback(lambda _: self._requests.pop(key, None))
         with self.progress.waiting():
-            # Others may wait for the same request, so it must outlast this caller. Since Python
+            # Others may wait for the same request, so it must outlast this caller. On Python
             # 3.14, asyncio.shield would report its failure as an unhandled error.
             await asyncio.wait((write.done,))
         return write.done.result()
