@@ -83,6 +83,8 @@ class RemoteListener(TlsListener):
         )
         self._operator = operator
         self._authorities = authorities(operator) if operator else set()
+        self._verified: set[x509.Certificate] = set()
+        """The operator's clients so far. A resumed TLS 1.2 session has no chain to verify."""
         self._roots = credentials.root_pem
         self.reload(credentials)
         self._connections = connections
@@ -160,10 +162,10 @@ class RemoteListener(TlsListener):
         return await super()._handshake(client, sock, address)
 
     async def _established(self, client: TlsConnection, address: str) -> None:
-        chain = peer_chain(client.session, is_verified=True)
+        der = client.session.getpeercert(binary_form=True)
         try:
-            certificate = x509.load_der_x509_certificate(next(iter(chain), b""))
-            identity = self._identify(certificate, chain)
+            certificate = x509.load_der_x509_certificate(der or b"")
+            identity = self._identify(certificate, client.session)
         except (CertificateError, ValueError) as error:
             self._reject(CloseReason.SUBJECT, address, error)
             return
@@ -188,7 +190,7 @@ class RemoteListener(TlsListener):
                 del self._members[client]
                 self._leaving.discard(client)
 
-    def _identify(self, certificate: x509.Certificate, chain: list[bytes]) -> Identity | None:
+    def _identify(self, certificate: x509.Certificate, session: ssl.SSLObject) -> Identity | None:
         """Return a client's identity in the swarm, or None for a client of the operator's CA.
 
         The swarm's rules come first, because the operator's CA may also be the swarm's.
@@ -196,9 +198,20 @@ class RemoteListener(TlsListener):
         try:
             return identity_of(certificate)
         except CertificateError:
-            if self._authorities.isdisjoint(chain):
+            if not self._is_from_operator(certificate, session):
                 raise
             return None
+
+    def _is_from_operator(self, certificate: x509.Certificate, session: ssl.SSLObject) -> bool:
+        """Return whether a certificate leads to the operator's CAs, and has not expired since."""
+        now = datetime.now(UTC)
+        self._verified = {known for known in self._verified if now <= known.not_valid_after_utc}
+        if session.session_reused:
+            return certificate in self._verified
+        if self._authorities.isdisjoint(peer_chain(session, is_verified=True)):
+            return False
+        self._verified.add(certificate)
+        return True
 
     async def _serve_http(
         self, client: TlsConnection, authorise: Callable[[Exchange], None]

@@ -6,7 +6,9 @@ import asyncio
 import re
 import ssl
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from datetime import UTC, datetime
+from socket import create_connection
 from types import SimpleNamespace
 from typing import Any
 
@@ -257,3 +259,34 @@ class TestWithTheOperatorsFiles:
             await ask(port, ca.client(ca.issue()), self.READ)
         aside.rename(tls_files.tlskey)
         assert self.ADMITTED in await ask(port, ca.client(ca.issue()), self.WRITE)
+
+    async def test_a_resumed_session_has_the_same_rights(self, swarm, port, ca, monkeypatch):
+        """OpenSSL resumes TLS 1.2 sessions by their ID, and then has no verified chain."""
+        reader = await certificate(swarm, "reader", docker="read-only")
+        reader.load_verify_locations(cadata=ca.pem.decode())
+        reader.verify_flags &= ~ssl.VERIFY_X509_STRICT
+
+        def write_after_resuming(context, meanwhile=lambda: None):
+            def connect(session=None):
+                plain = create_connection(("127.0.0.1", port))
+                return context.wrap_socket(plain, server_hostname="127.0.0.1", session=session)
+
+            context.maximum_version = ssl.TLSVersion.TLSv1_2
+            with connect() as first:
+                first.sendall(b"HEAD /_ping HTTP/1.1\r\n\r\n")
+                assert first.recv(12) == b"HTTP/1.1 200"
+                meanwhile()
+                with connect(first.session) as second, suppress(OSError):
+                    assert second.session_reused
+                    second.sendall(f"{self.WRITE}\r\n\r\n".encode())
+                    return second.recv(12)
+            return b""
+
+        def expire():
+            future = SimpleNamespace(now=lambda _: datetime(2999, 1, 1, tzinfo=UTC))
+            monkeypatch.setattr(remote_listener, "datetime", future)
+
+        pipeline = ca.client(ca.issue())
+        assert await asyncio.to_thread(write_after_resuming, reader) == b"HTTP/1.1 403"
+        assert await asyncio.to_thread(write_after_resuming, pipeline) == b"HTTP/1.1 400"
+        assert await asyncio.to_thread(write_after_resuming, pipeline, expire) == b""
