@@ -266,7 +266,7 @@ def _swarm_losses(host: Host, record: Record, plan: Plan, *, force: bool) -> lis
             "the other managers would keep running alongside Docker's: first run 'swarm node demote"
             f" {' '.join(sorted(map(name_of, managers)))}'"
         )
-    lines = _lost_defaults(plan, others, force=force)
+    lines = _lost_defaults(plan, others)
     if not record.inventory:
         return [
             *lines,
@@ -297,19 +297,16 @@ def _swarm_losses(host: Host, record: Record, plan: Plan, *, force: bool) -> lis
     ]
 
 
-def _lost_defaults(plan: Plan, others: list[Node], *, force: bool) -> list[str]:
-    """List the default network options that our other agents lose under Docker's managers.
-
-    Without ``force``, raises PreconditionError if that would end encryption.
-    """
+def _lost_defaults(plan: Plan, others: list[Node]) -> list[str]:
+    """List the default network options that our other agents lose under Docker's managers."""
     names = ", ".join(sorted(name_of(node) for node in others if runs_our_agent(node)))
-    lost = sorted(plan.networks.defaults) if names else []
-    if ENCRYPTED_OPTION in lost and not force:
-        raise PreconditionError(
-            f"networks that only default-network-opts encrypts would be unencrypted on {names}:"
-            " first run 'swarm migrate undo' there, or use --force"
-        )
-    return [f"networks on {names} lose the option {key} from default-network-opts" for key in lost]
+    lines = []
+    for key in sorted(plan.networks.defaults) if names else ():
+        line = f"networks on {names} lose the option {key} from default-network-opts"
+        if key == ENCRYPTED_OPTION:
+            line += ", and send UNENCRYPTED traffic; to avoid that, first undo the migration there"
+        lines.append(line)
+    return lines
 
 
 def _prepare_swarm(host: Host, record: Record, *, force: bool) -> None:

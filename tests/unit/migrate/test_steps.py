@@ -8,11 +8,13 @@ import json
 import pytest
 
 from swarm.contract import AGENT_VERSION_LABEL
+from swarm.docker.network_choice import NetworkChoice
 from swarm.errors import HostError, PreconditionError
 from swarm.model import EngineDescription, Node, NodeDescription, NodeRole, NodeSpec
 from swarmctl.migrate.changes import lost_changes
 from swarmctl.migrate.forward import next_steps
-from swarmctl.migrate.journal import Journal, Record
+from swarmctl.migrate.journal import Journal, Plan, Record
+from swarmctl.migrate.undo import _lost_defaults
 from swarmctl.migrate.worker import detects_address
 
 BEFORE = {
@@ -124,3 +126,11 @@ def test_a_workers_detected_address_does_not_become_fixed(tmp_path, saved, addre
     (journal.aside / "docker-state.json").write_text(json.dumps(saved))
     record = Record(node_id="w", manager=False, advertise_addr=address, managers=["127.0.0.1:2377"])
     assert detects_address(journal, record) == is_detected
+
+
+def test_an_undo_names_the_nodes_that_lose_their_default_encryption() -> None:
+    plan = Plan(networks=NetworkChoice(defaults={"encrypted": ""}))
+    assert _lost_defaults(plan, [node("w1")]) == []
+    (loss,) = _lost_defaults(plan, [node("w1"), node("w2", ours=True)])
+    assert loss.startswith("networks on w2 lose the option encrypted")
+    assert "UNENCRYPTED" in loss
