@@ -106,7 +106,7 @@ class Kernel:
         router = self._router(network_id)
         router.vips = (router.vips | set(add)) - set(remove)
 
-    def reconcile(self, wanted, *, defer):
+    def reconcile(self, wanted, *, defer=False):
         """Adopt even an endpoint without a namespace file, whose link the keeper's sockets hold."""
         linked = {each for router in self.routers.values() for each in router.endpoints}
         tables = {network_id: router.tables for network_id, router in self.routers.items()}
