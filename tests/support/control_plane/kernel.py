@@ -119,8 +119,11 @@ class Kernel:
             self.routers[network_id].vips.add(vip)
         if any(map(_is_gone, wanted.endpoints)):
             self.world.after(0.5, self.namespace_removed)
-        pending = tuple(each for each in self.routers if defer and each in tables)
-        return ReconcileReport(gone=self.forget_gone(besides=linked), pending=pending)
+        gone = self.forget_gone(besides=linked)
+        if not defer:  # an earlier release, whose report has no pending networks
+            return ReconcileReport(gone=gone)
+        pending = tuple(each for each in self.routers if each in tables)
+        return ReconcileReport(gone=gone, pending=pending)
 
     # In place of the table writer. Only routers have tables.
 
