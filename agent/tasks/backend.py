@@ -11,6 +11,7 @@ import structlog
 
 from agent.networks import Attachment, Networks, ServiceConfig, Stage
 from agent.networks.current import CurrentNetworks
+from agent.networks.network import is_overlay
 from agent.tasks import spec
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import ListeningCheck, versions_by_port
@@ -52,6 +53,12 @@ class Backend:
 
     def attachments(self) -> list[Attachment]:
         return self._networks.attachments(self._id) if self._current.running else []
+
+    @property
+    def lacks_endpoints(self) -> bool:
+        """Whether the task has no endpoint on one of its overlay networks."""
+        wanted = sum(is_overlay(assigned.network) for assigned in self._task().networks)
+        return len(self.attachments()) < wanted
 
     def set_stage(self, stage: Stage) -> None:
         if self._current.running:

@@ -19,7 +19,7 @@ from swarm.model import TaskState
 class Backlog:
     """Decides when each task's lifecycle begins, and then calls ``begin``.
 
-    Only a task that runs and is wanted waits for its turn, and only until something happens to it.
+    Only a task that serves and is wanted waits for its turn, until something happens to it.
     """
 
     def __init__(self, host: ImageHost, begin: Callable[[ServiceTask], None]) -> None:
@@ -35,8 +35,14 @@ class Backlog:
         self.review(own)
 
     def review(self, own: ServiceTask) -> None:
-        """Begin a waiting task now, unless it runs and is wanted."""
-        if own.task.status.state is not TaskState.RUNNING or own.should_stop:
+        """Begin a waiting task now, unless it runs, is wanted and has its endpoints.
+
+        After a migration, a task is cut off until it has been resumed.
+        """
+        if own not in self._waiting:
+            return
+        is_running = own.task.status.state is TaskState.RUNNING
+        if not is_running or own.should_stop or own.backend.lacks_endpoints:
             self._release(own)
 
     def _release(self, own: ServiceTask) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from dataclasses import replace
+from unittest.mock import create_autospec
 
 import pytest
 from unit.tasks.test_runner import RunnerRig, task
@@ -10,7 +11,9 @@ from unit.tasks.test_runner import RunnerRig, task
 from agent.engines.detect import Event
 from agent.engines.host import EnginePhase, EngineState
 from agent.engines.inspections import TURN_SECONDS, Inspections
+from agent.networks import Attachment
 from agent.tasks import resuming
+from agent.tasks.endpoints import MAX_NETWORKS
 from swarm.model import ContainerStatus, TaskState, TaskStatus
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
@@ -33,6 +36,7 @@ async def restarted(monkeypatch):
         container = ContainerStatus(container_id=f"c{number}")
         status = TaskStatus(state=TaskState.RUNNING, container=container)
         world.assign(task(id=f"t{number}", status=status))
+    world.networks.held.append(create_autospec(Attachment, instance=True))
     async with world.start():
         await asyncio.sleep(TURN_SECONDS / 2)
         assert asked == ["t0"]
@@ -62,6 +66,18 @@ async def test_news_do_not_wait_for_the_other_tasks(monkeypatch, news):
         await asyncio.sleep(TURN_SECONDS)
         assert ("new" if news == "a new task" else LAST) in asked
         assert len(asked) == (COUNT if news == "an outage" else 3)
+
+
+@pytest.mark.parametrize(
+    ("networks", "waits"), [(0, True), (1, True), (2, False), (MAX_NETWORKS + 1, False)]
+)
+async def test_a_task_that_lacks_an_endpoint_does_not_wait(monkeypatch, networks, waits):
+    """After a migration, it is cut off until it has been resumed. Here, each has one endpoint."""
+    async with restarted(monkeypatch) as (world, asked):
+        running = world.session.task(LAST)
+        world.assign(replace(running, id="migrated", networks=running.networks * networks))
+        await asyncio.sleep(TURN_SECONDS)
+        assert ("migrated" not in asked) is waits
 
 
 async def test_an_inspection_does_not_wait_for_those_of_all_standalone_containers():
