@@ -169,7 +169,8 @@ def _ours(lab: Lab, stack: ExitStack, folder: Path) -> Routes:
         for path, carriers in routes.items():
             wait_until(partial(connects, carriers[kind]), seconds=60, what=f"{path} does not work")
             with carriers[kind].open() as conversation:
-                if conversation.bypasses(routers, attempts=20) != (kind == FAST):
+                attempts = conversations.ATTEMPTS if kind == FAST else 20
+                if conversation.bypasses(routers, attempts=attempts) != (kind == FAST):
                     raise RuntimeError(f"{path}, {kind}: {cluster.swarm(near, 'info')}")
     near, far = NODES[ORDINARY]
     routes[TWO][HOSTS] = Route(str(state.netns(near)), str(state.netns(far)), CABLES[far])

@@ -12,7 +12,7 @@ from pathlib import Path
 from kernel.test_engine import CALL_SECONDS, Sides, network
 from kernel.wiretap import Wiretap
 from support.namespaces import packets, wire
-from support.namespaces.conversations import Conversation
+from support.namespaces.conversations import ATTEMPTS, Conversation
 from support.waiting import eventually
 
 from agent.dataplane.drivers import ipsec, xfrm
@@ -129,7 +129,7 @@ class EncryptedLab:
         ends = self.containers[source][0], self.containers[target][0]
         return Conversation(*ends, self.address(target), udp=True)
 
-    def is_cached(self, talk, host, attempts=40):
+    def is_cached(self, talk, host, attempts=ATTEMPTS):
         """Return whether a connection's packets bypass a host's routers."""
         routers = map(str, self.lab.state.run_dir(host).glob("netns/*"))
         return talk.bypasses(routers, attempts=attempts)

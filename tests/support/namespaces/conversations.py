@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Self
 
 from agent.dataplane.names import router_name
 from agent.linux import ethtool
+from support.namespaces import cache_slots
 from support.namespaces.router_tap import RouterTap
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.linux.netns import in_netns
@@ -22,6 +24,7 @@ TIMEOUT = 20.0
 ROUNDS = 8
 """Round trips in a row that a router must not see."""
 ATTEMPTS = 200
+LAST_ATTEMPTS = 3
 CHUNK = 1 << 16
 _ETHTOOL_SGRO = 0x2C
 
@@ -96,13 +99,34 @@ class Conversation:
         """Exchange data until consecutive round trips bypass these routers; return success.
 
         Entries expire, so any single attempt may fail. Other traffic does not matter.
+
+        All attempts together can take less time than an entry lives. If another connection, even a
+        closed one, has this one's place in the cache, they are repeated once that has expired.
+        With fewer than the default ``attempts``, nothing is repeated.
         """
+        routers = list(routers)
+        if self._bypasses(routers, size, attempts):
+            return True
+        if attempts < ATTEMPTS:
+            return False
+        if not self.lacks_entry(routers):  # It may have got its place in the last attempt.
+            return self._bypasses(routers, size, LAST_ATTEMPTS)
+        time.sleep(cache_slots.EXPIRY)
+        return self._bypasses(routers, size, attempts)
+
+    def _bypasses(self, routers: Iterable[str], size: int, attempts: int) -> bool:
         with self.tap(routers) as tap:
             for _ in range(attempts):
                 self.exchange(size, ROUNDS)
                 if tap.was_bypassed():
                     return True
         return False
+
+    def lacks_entry(self, routers: Iterable[str]) -> bool:
+        """Return whether this connection has no place in the cache of one of these routers."""
+        ends = (self.client, self.server)
+        pairs = [frozenset((end.getsockname()[1], end.getpeername()[1])) for end in ends]
+        return any(cache_slots.lacks_entry(router, pairs) for router in routers)
 
     def tap(self, routers: Iterable[str]) -> RouterTap:
         """Start watching these routers for this connection's packets."""
