@@ -5,7 +5,6 @@ A container without its overlay interface sends that traffic along its default r
 
 from __future__ import annotations
 
-import contextlib
 from collections import defaultdict
 from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_interface, ip_network
@@ -13,7 +12,7 @@ from itertools import product
 from typing import Any, Final
 
 from swarm.contract import ENCRYPTED_OPTION
-from swarm.linux.nftables import Nftables, NftablesError
+from swarm.linux.nftables import Nftables
 from swarmctl.migrate.docker import Docker
 
 _TABLE: Final = "inet swarm-migration"
@@ -28,8 +27,10 @@ def install(docker: Docker) -> None:
 
 
 def remove() -> None:
-    with contextlib.suppress(NftablesError), Nftables() as nft:  # There may be no table.
-        nft.run(f"delete table {_TABLE}")
+    """Delete the rules, if there are any. Raises HostError if they remain."""
+    with Nftables() as nft:
+        if nft.has_table(*_TABLE.split()):
+            nft.run(f"delete table {_TABLE}")
 
 
 def _rules(networks: list[dict[str, Any]]) -> Iterator[str]:
