@@ -302,7 +302,7 @@ def _container(
         ports += [f"{binding['HostPort']}->{target}" for binding in bindings]
     listens = []
     for target, bindings in (host_config["PortBindings"] or {}).items():
-        for binding in bindings:
+        for binding in bindings or ():
             is_fixed_tcp = target.endswith("/tcp") and binding["HostPort"].lstrip("0").isdecimal()
             if is_fixed_tcp:
                 listens.append(f"{_probed_host(binding['HostIp'])}:{binding['HostPort']}")
