@@ -172,6 +172,14 @@ class Dockerd:
         if not os.access(directory, os.W_OK) or is_mount_point(Path(config.path)):
             yield f"{config.path} cannot be replaced"
 
+    def check_storage(self) -> Storage:
+        """Raise WouldNotStartError unless Docker's next start finds its containers and images."""
+        info = self._docker.call("GET", "/info")
+        storage = Storage(info, self.root, self.next_launch, self.next_options())
+        with _errors("find Docker's data"):
+            storage.check(self._docker.containers())
+        return storage
+
     def try_edits(self) -> str:
         """Check that Docker would start again with its containers. Raises WouldNotStartError.
 
@@ -181,9 +189,7 @@ class Dockerd:
         config = self.config()
         options = self.next_options()
         options.settings[LIVE_RESTORE] = True
-        storage = Storage(self._docker.call("GET", "/info"), self.root, launch, options)
-        with _errors("find Docker's data"):  # first, because a trial sets userns-remap up
-            storage.check(self._docker.containers())
+        storage = self.check_storage()  # first, because a trial sets userns-remap up
         named = map(options.value, _FILE_SETTINGS)
         link = launch.flag("config-file") or DEFAULT_CONFIG
         paths = [config.path, link, *launch.files, *filter(None, named)]

@@ -23,7 +23,7 @@ from swarm.contract import (
     TASK_LABEL,
 )
 from swarm.docker.client import EngineError
-from swarm.errors import DeadlineError, PreconditionError, SwarmError, UnimplementedError
+from swarm.errors import DeadlineError, HostError, PreconditionError, SwarmError, UnimplementedError
 from swarm.identity.certs import CertificateError, verify_chain
 from swarm.identity.keystore import CERT_FILE, ROOT_FILE
 from swarm.model import Node, NodeRole
@@ -45,6 +45,7 @@ from swarmctl.migrate.changes import inventory, lost_changes
 from swarmctl.migrate.check import require_active
 from swarmctl.migrate.converter import convert
 from swarmctl.migrate.docker import hostname
+from swarmctl.migrate.dockerd import Dockerd
 from swarmctl.migrate.drain import drain, inspect, resume, worker_credentials
 from swarmctl.migrate.forward import UNDOING, name_of, runs_our_agent
 from swarmctl.migrate.host import Host
@@ -76,6 +77,7 @@ def undo(
         raise PreconditionError("this host has not been migrated, so there is nothing to undo")
     plan = host.journal.load_plan()
     if host.journal.aside.exists():
+        _warn_of_edits(host)
         if not record.undoing:
             _check_certificate(host)
             if record.manager:
@@ -124,6 +126,14 @@ def undo(
         verify(host, before, Promise.RESTART, partial(_tasks, host, record, before))
     host.journal.remove()
     return True
+
+
+def _warn_of_edits(host: Host) -> None:
+    """Warn if the restart that the undo needs could hide Docker's containers and images."""
+    try:
+        Dockerd(host.docker).check_storage()
+    except HostError as error:
+        host.progress.warn(f"{error}: check Docker's settings before you restart it")
 
 
 def _inventory(host: Host, record: Record, plan: Plan) -> Inventory:
