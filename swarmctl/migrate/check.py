@@ -78,7 +78,7 @@ def check_swarm(
     findings += _unreachable_managers(nodes)
     findings += _election_stops_tasks(docker, own, nodes)
     findings += _host_obstacles(docker, plan)
-    findings += _rehearse(rehearsal, NodeWorkload.FromString(workload), plan.bridged)
+    findings += _rehearse(rehearsal, NodeWorkload.FromString(workload), plan, plan.bridged)
     findings += _host_changes(docker, plan)
     stranded = report["StrandedByDrain"] if plan.drains else ()
     for problem in stranded:
@@ -103,7 +103,7 @@ def check_host(rehearsal: Rehearsal, plan: Plan) -> Report:
     findings = list(_host_obstacles(docker, plan))
     if swarm["ControlAvailable"]:
         report, data = _convert(directory, docker.unlock_key, plan.networks, "workload")
-        findings += _rehearse(rehearsal, NodeWorkload.FromString(data), report["Bridged"])
+        findings += _rehearse(rehearsal, NodeWorkload.FromString(data), plan, report["Bridged"])
         networks = engine_workload(docker).networks.networks
         findings += bridging.unmet_needs(networks, plan.networks, is_taken_over=False)
         findings += _default_options(docker, plan, None)
@@ -121,9 +121,13 @@ def check_worker(rehearsal: Rehearsal, plan: Plan) -> Report:
     bridging.require_no_choice(plan.networks)
     described = rehearsal.worker_workload()
     workload = engine_workload(rehearsal.docker) if described is None else described
+    is_taken_over = described is not None
     findings = rehearsal.run(workload)
+    network_defaults.advise_on_encryption(
+        findings, plan.networks.defaults, is_taken_over=is_taken_over
+    )
     findings += bridging.unmet_needs(
-        workload.networks.networks, plan.networks, is_taken_over=described is not None
+        workload.networks.networks, plan.networks, is_taken_over=is_taken_over
     )
     findings += _default_options(rehearsal.docker, plan, described)
     findings += _host_changes(rehearsal.docker, plan)
@@ -143,14 +147,16 @@ def _default_options(
 
 
 def _rehearse(
-    rehearsal: Rehearsal, workload: NodeWorkload, bridged: Collection[str]
-) -> Iterator[Finding]:
-    """Yield the agent's findings. A network that it refuses as bridged may still work as routed."""
-    for finding in rehearsal.run(workload):
+    rehearsal: Rehearsal, workload: NodeWorkload, plan: Plan, bridged: Collection[str]
+) -> list[Finding]:
+    """Return the agent's findings. A refused network may still work as routed, or unencrypted."""
+    findings = rehearsal.run(workload)
+    for finding in findings:
         name = finding["Name"]
         if finding["Kind"] == "network" and name in bridged and finding["Code"] == Code.KERNEL:
             finding["Advice"] += f", or let it become routed with --routed {shlex.quote(name)}"
-        yield finding
+    network_defaults.advise_on_encryption(findings, plan.networks.defaults, is_taken_over=False)
+    return findings
 
 
 def _mesh_subnets(docker: Docker) -> tuple[str, ...]:

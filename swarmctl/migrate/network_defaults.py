@@ -132,6 +132,27 @@ def after_takeover(
         yield subject.warning(Code.ENGINE_SETTING, problem, advice, loss)
 
 
+def advise_on_encryption(
+    findings: Iterable[Finding], defaults: Mapping[str, str], *, is_taken_over: bool
+) -> None:
+    """Tell a host that cannot encrypt how to migrate without encryption.
+
+    Docker runs encrypted networks on such a host too, although they reach no other node.
+    """
+    if is_taken_over:
+        remedy = f"create the network again with --opt {ENCRYPTED_OPTION}=false"
+    elif ENCRYPTED_OPTION in defaults:
+        remedy = (
+            f"remove {ENCRYPTED_OPTION} from default-network-opts on all nodes, and restart Docker"
+            " there, which stops their containers"
+        )
+    else:
+        return
+    for finding in findings:
+        if finding["Code"] == Code.KERNEL and " is encrypted: " in finding["Problem"]:
+            finding["Advice"] = f"resolve this. Or, to migrate without encryption, {remedy}"
+
+
 def _carried(options: Mapping[str, str]) -> dict[str, str]:
     carried = {key: str(options[key]) for key in _CARRIED if key in options}
     if ENCRYPTED_OPTION in carried:

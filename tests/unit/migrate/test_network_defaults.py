@@ -10,7 +10,7 @@ from manager.migrate.convert import convert
 from swarm.contract import MTU_OPTION, VNI_OPTION
 from swarm.docker.network_choice import NetworkChoice
 from swarm.model import NetworkSpec
-from swarmctl.migrate.network_defaults import after_takeover
+from swarmctl.migrate.network_defaults import advise_on_encryption, after_takeover
 
 ENCRYPTED = {"encrypted": ""}
 DEFAULTS = ENCRYPTED | {MTU_OPTION: "1280"}
@@ -76,3 +76,18 @@ def test_later_networks_are_encrypted_only_if_that_was_the_default():
 def test_a_worker_warns_if_its_options_change(stored, copies, defaults, losses):
     findings = after_takeover([blue(stored)], copies, defaults)
     assert [finding.get("Loss") for finding in findings] == losses
+
+
+@pytest.mark.parametrize(
+    ("problem", "defaults", "is_taken_over", "advice"),
+    [
+        ("network blue is encrypted: no ESP", ENCRYPTED, False, "from default-network-opts"),
+        ("network blue is encrypted: no ESP", {}, True, "--opt encrypted=false"),
+        ("network blue is encrypted: no ESP", {}, False, "unchanged"),
+        ("no VXLAN", ENCRYPTED, False, "unchanged"),
+    ],
+)
+def test_a_host_that_cannot_encrypt_gets_a_way_to_migrate(problem, defaults, is_taken_over, advice):
+    finding = {"Code": "kernel", "Problem": problem, "Advice": "unchanged"}
+    advise_on_encryption([finding], defaults, is_taken_over=is_taken_over)
+    assert advice in finding["Advice"]
