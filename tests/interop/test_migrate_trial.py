@@ -9,6 +9,7 @@ from support.docker.docker_swarm import docker_swarm
 
 from swarm.contract import MTU_OPTION
 from swarmctl.lab import engine as lab_engine
+from swarmctl.migrate.docker import Docker
 
 pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.release, pytest.mark.timeout(900)]
 
@@ -104,6 +105,10 @@ def test_only_edits_that_hide_the_containers_are_refused(start_with, settings, h
         assert swarm.containers() == containers
         assert lab_engine.IMAGE in swarm["m1"].docker("images")
 
+        assert "before you restart" not in swarm.migrate("m1", "undo", status=1)
+        path.write_text(json.dumps(harmless | {"containerd-namespace": "third"}))
+        assert "to third, which hides the containers" in swarm.migrate("m1", "undo", status=1)
+
 
 def test_the_default_network_options_in_effect_count_and_not_the_edited_ones(start_with):
     start_with({"default-network-opts": {"overlay": {MTU_OPTION: "1300"}}})
@@ -126,3 +131,35 @@ def test_the_default_network_options_in_effect_count_and_not_the_edited_ones(sta
         for host, task in swarm.running("web"):
             assert "mtu 1250" in swarm[host].run_in(task, "ip", "link").stdout
         assert f"on w1 lose the option {MTU_OPTION}" in swarm.migrate("m1", "undo", status=1)
+
+
+def test_a_host_that_cannot_encrypt_is_told_how_to_migrate_without_its_default(start_with):
+    start_with({"default-network-opts": {"overlay": {"encrypted": ""}}})
+    with docker_swarm("noesp", managers=("m1",)) as swarm:
+        if "lacks IPsec" not in swarm.swarm("m1", "doctor").stdout:
+            pytest.skip("this kernel has ESP")
+        engine = swarm["m1"]
+        engine.docker("network", "create", "-d", "overlay", "blue")
+        swarm.service("web", "--network=blue", "--replicas=2")
+        swarm.await_tasks(web=2)
+        (_, first), (_, second) = swarm.running("web")
+        engine.docker("exec", first, "ping", "-c1", second)
+        assert "remove encrypted from default-network-opts" in swarm.migrate("m1", status=2)
+
+        start_with({})
+        engine.stop()
+        engine.start()
+        swarm.await_running(web=2)
+        swarm.await_ready_to_migrate(web=2)
+        swarm.migrate("m1")
+        (_, first), (_, second) = swarm.running("web")
+        engine.docker("exec", first, "ping", "-c1", second)
+
+
+def test_a_port_without_bindings_passes_the_check():
+    with docker_swarm("null", managers=("m1",)) as swarm:
+        docker = Docker(str(swarm["m1"].socket))
+        host = {"PortBindings": {"80/tcp": None}}
+        body = {"Image": lab_engine.IMAGE, "Cmd": ["sleep", "900"], "HostConfig": host}
+        swarm["m1"].docker("start", docker.call("POST", "/containers/create", body)["Id"])
+        swarm.migrate("m1", "check")
