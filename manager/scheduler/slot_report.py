@@ -95,6 +95,8 @@ class SlotReporter:
 
     def observed(self, task: Task) -> State:
         """Return the state of a slot whose current task is in the hands of its node."""
+        if is_on_down_node(self.view, task):  # A plan that stops early has not looked at the slot.
+            return self._blocked_by_node(task)
         if task.status.state is TaskState.RUNNING:
             return SlotPhase.RUNNING, None
         if absence := self._absence(task):

@@ -55,6 +55,10 @@ def test_the_scheduler_keeps_its_rules(block):
     seeds.run(partial(scenario.simulate, checker=reports.ReportChecker), block, "SCHEDULER=1")
 
 
+def test_a_task_on_a_down_node_is_not_reported_as_running_while_an_update_fails():
+    scenario.simulate(10557651, checker=reports.ReportChecker)
+
+
 @pytest.mark.long
 def test_the_rules_hold_while_the_store_changes_during_each_plan(monkeypatch):
     monkeypatch.setattr(offload, "MAX_INLINE_TASKS", 0)
