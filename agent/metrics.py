@@ -17,7 +17,6 @@ from typing import Any, Final
 
 import structlog
 from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector
-from prometheus_client import start_http_server as serve
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -29,6 +28,7 @@ from agent.gossip import Gossip, MemberState
 from agent.member.manager_client import ClusterStatus
 from agent.member.member import Member
 from agent.member.running import RunningMember
+from agent.metrics_server import MetricsServer
 from agent.session.events import SessionPhase
 from swarm.errors import HostError, NotFoundError
 from swarm.net.sockets import join_address
@@ -70,9 +70,8 @@ class Metrics(Collector):
         PlatformCollector(registry=registry)
         GCCollector(registry=registry)
         try:
-            # In another thread, because the server looks up the name of its address, which may take
-            # 10 s.
-            server, _ = await asyncio.to_thread(serve, self.port, self._host, registry)
+            # In another thread, because the host may be a name.
+            server = await asyncio.to_thread(MetricsServer, self._host, self.port, registry)
         except OSError as error:
             raise HostError(
                 f"cannot serve metrics on {join_address(self._host, self.port)}: {error.strerror}"
@@ -85,7 +84,7 @@ class Metrics(Collector):
         finally:
             self._loop = None
             # In another thread, because a scrape may be waiting for this event loop.
-            await asyncio.shield(asyncio.to_thread(_close, server))
+            await asyncio.shield(asyncio.to_thread(server.close))
 
     def collect(self) -> Iterable[Metric]:
         """Return all metrics; called in a thread of the HTTP server."""
@@ -146,11 +145,6 @@ async def _unless_stalled(read: Callable[[], Awaitable[Iterable[Metric]]]) -> It
     except TimeoutError:
         log.warning("metrics.scrape.incomplete", reader=read.__name__)
         return ()
-
-
-def _close(server: Any) -> None:
-    server.shutdown()
-    server.server_close()
 
 
 def _family(

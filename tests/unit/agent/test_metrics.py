@@ -199,6 +199,15 @@ async def test_metrics_outside_a_cluster() -> None:
     assert not any(name.startswith("overswarm_gossip") for name in found)
 
 
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_the_server_does_not_look_up_the_name_of_its_address(monkeypatch, host):
+    monkeypatch.delattr("socket.gethostbyaddr")
+    async with asyncio.TaskGroup() as group:
+        metrics = Metrics(member_with(None), host, 0)
+        (await serving(metrics, group)).cancel()
+    assert metrics.port
+
+
 async def test_error_for_a_port_in_use_has_the_address() -> None:
     first = Metrics(member_with(None), "127.0.0.1", 0)
     async with asyncio.TaskGroup() as group:
