@@ -1,5 +1,6 @@
 """``python -m agent`` runs the daemon."""
 
+import gc
 import signal
 import sys
 
@@ -13,4 +14,6 @@ if __name__ == "__main__":
     from swarm.process.stderr import write_in_background
 
     write_in_background()
-    sys.exit(main())
+    status = main()
+    gc.freeze()  # On a full host, the final garbage collections would delay the next daemon.
+    sys.exit(status)

@@ -215,7 +215,8 @@ class DnsService:
             held = Held(DNS, key, netns_path, (networks, upstreams), (udp, tcp))
             served = self._served[key] = _Served(held, server, table)
             self._keep(served)
-        log.info("dns.started", container=key, networks=networks, upstreams=upstreams)
+        if table is not None:  # An inherited server has never stopped.
+            log.info("dns.started", container=key, networks=networks, upstreams=upstreams)
 
     async def stop(self, key: str) -> None:
         """Stop the DNS server of a container, if there is one."""

@@ -66,7 +66,8 @@ class LocalNetworks:
         index: their endpoints on this node.
         lans: the macvlan and ipvlan networks.
         restored: set once the endpoints of an earlier agent are loaded, and requests may begin.
-        taken_over: set once all of them have been compared with the kernel.
+        caught_up: is clear only while requests have a head start over the background work.
+        taken_over: set once all endpoints have been compared with the kernel.
         may_announce: set once their tasks have been reviewed. Gossip must not start earlier.
     """
 
@@ -92,6 +93,8 @@ class LocalNetworks:
         self.by_id: dict[str, LocalNetwork] = {}
         self.index = AttachmentIndex()
         self.restored = asyncio.Event()
+        self.caught_up = asyncio.Event()
+        self.caught_up.set()
         self.taken_over = asyncio.Event()
         self.may_announce = asyncio.Event()
         self._announcements = Announcements()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from ipaddress import ip_interface
 from typing import Final
@@ -112,24 +112,27 @@ class LocalNetwork:
         """Return whether a service has a serving endpoint here other than ``besides``."""
         return any(self._other_backends(service_id, besides, in_slot=in_slot))
 
-    def has_remote_rival(self, attachment: Attachment) -> bool:
-        """Return whether another node announces a serving task in the slot of a local one.
+    def with_remote_rivals(self, attachments: Iterable[Attachment]) -> Iterator[Attachment]:
+        """Yield those local tasks in whose slot another node announces a serving task.
 
         Entries that were only restored from the cache do not count.
         """
-        if attachment.service is None or not attachment.service.service_id:
-            return False
-        for key in self._other_backends(attachment.service.service_id, attachment, in_slot=True):
-            is_current = (ENDPOINT_TABLE, key) not in self.cache.unconfirmed
-            if is_current and not self.endpoints.rows[key].local:
-                return True
-        return False
+        served = {
+            (row.record.service_id, _slot_of(row.record.name))
+            for key, row in self.endpoints.rows.items()
+            if row.record.service_id
+            and not (row.local or row.silent or row.record.service_disabled)
+            and (ENDPOINT_TABLE, key) not in self.cache.unconfirmed
+        }
+        for own in attachments:
+            if own.service and (own.service.service_id, _slot_of(own.container_name)) in served:
+                yield own
 
     def _other_backends(
         self, service_id: str, besides: Attachment, *, in_slot: bool
     ) -> Iterator[str]:
         own = addresses_by_key(besides)
-        slot = f"{besides.container_name.rpartition('.')[0]}." if in_slot else ""  # SERVICE.SLOT.ID
+        slot = _slot_of(besides.container_name) if in_slot else ""
         for key, endpoint in self.endpoints.rows.items():
             record = endpoint.record
             if key in own or endpoint.silent or record.service_disabled:
@@ -377,3 +380,8 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
         # The tasks of unrelated services share the ingress network.
         options=replace(options, scope=Scope.OFF) if network.spec.ingress else options,
     )
+
+
+def _slot_of(task_name: str) -> str:
+    """Return the prefix that the names of a slot's tasks share. They are SERVICE.SLOT.ID."""
+    return f"{task_name.rpartition('.')[0]}."

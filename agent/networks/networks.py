@@ -70,6 +70,11 @@ class Networks:
         )
 
     @property
+    def is_catching_up(self) -> bool:
+        """Whether work that can wait should give way to the requests that a restart has held up."""
+        return not self.local.caught_up.is_set()
+
+    @property
     def is_stalled(self) -> bool:
         """Whether the data plane hangs, so that no endpoint can be attached or detached."""
         return bool(self._dataplane.stalled_seconds)

@@ -28,11 +28,16 @@ class Operations:
     def __init__(self) -> None:
         self.group: asyncio.TaskGroup | None = None
         self._awaited = 0
-        self._ended = Changes()
+        self._changes = Changes()
 
     async def idle(self, seconds: float) -> None:
         """Wait until no caller waits for an operation, but no longer than ``seconds``."""
-        await self._ended.until(lambda: not self._awaited, seconds)
+        await self._changes.until(lambda: not self._awaited, seconds)
+
+    async def lull(self, seconds: float) -> None:
+        """Wait until no caller has waited for an operation for ``seconds``."""
+        while await self._changes.until(lambda: self._awaited, seconds):
+            await self._changes.until(lambda: not self._awaited)
 
     async def run(self, operation: Coroutine[Any, Any, T]) -> T:
         """Run an operation, and return its result or propagate its exception."""
@@ -41,11 +46,12 @@ class Operations:
             raise PreconditionError("this node's networks are not running")
         task = self.group.create_task(_outcome(operation))
         self._awaited += 1
+        self._changes.notify()
         try:
             await asyncio.wait((task,))
         finally:
             self._awaited -= 1
-            self._ended.notify()
+            self._changes.notify()
         if task.cancelled():
             raise UnavailableError("the daemon is shutting down")
         result = task.result()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from typing import Final
 
@@ -15,6 +16,12 @@ from agent.networks.operations import Operations
 
 MAX_YIELD: Final = 0.5
 """Seconds for which each step waits for requests to end, so that they cannot starve it."""
+
+LULL: Final = 2.0
+"""Seconds without a request, after which those that the restart has held up count as served."""
+
+MAX_HEAD_START: Final = 10.0
+"""Seconds for which these requests may delay the first step."""
 
 log = structlog.get_logger(component="networks")
 
@@ -31,20 +38,36 @@ class BackgroundTakeover:
     async def run(self) -> None:
         """Take over everything that is left, and return."""
         started = time.monotonic()
+        if len(self._containers()) > CONTAINERS_PER_STEP:  # Fewer delay nothing.
+            self._local.caught_up.clear()
         async with asyncio.TaskGroup() as group:  # A stall of one must not stop the other.
-            group.create_task(self._take_over_dns())
-            group.create_task(self._take_over_networks())
+            head_start = group.create_task(self._give_head_start())
+            group.create_task(self._take_over_dns(head_start))
+            group.create_task(self._take_over_networks(head_start))
         self._local.taken_over.set()
         log.info("takeover.finished", seconds=round(time.monotonic() - started, 1))
 
-    async def _take_over_dns(self) -> None:
+    async def _give_head_start(self) -> None:
+        """Wait until the node serves, and has caught up with its requests.
+
+        A container's start consists of many calls, between which the steps would take the CPU.
+        """
+        await self._local.restored.wait()
+        if self._networks.is_catching_up:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(MAX_HEAD_START):
+                    await self._local.may_announce.wait()
+                    await self._operations.lull(LULL)
+            self._local.caught_up.set()
+
+    async def _take_over_dns(self, head_start: asyncio.Task[None]) -> None:
         """Answer on all inherited sockets, and then check the containers' redirects.
 
         The first part gives way to nothing, because the keeper does not learn of new names.
         """
         await self._networks.editor.refresh_dns_of(self._containers())
         self._networks.dns.restored()
-        await self._local.restored.wait()
+        await head_start
         containers = self._containers()
         for start in range(0, len(containers), CONTAINERS_PER_STEP):
             await self._operations.idle(MAX_YIELD)
@@ -55,9 +78,9 @@ class BackgroundTakeover:
         attachments = (*self._local.attachments(), *self._local.lans.attachments())
         return list(dict.fromkeys(own.container_id for own in attachments))
 
-    async def _take_over_networks(self) -> None:
+    async def _take_over_networks(self, head_start: asyncio.Task[None]) -> None:
         """Check the routers and their services, and then the interfaces in the containers."""
-        await self._local.restored.wait()
+        await head_start
         for network in self._local.in_use():
             await self._operations.idle(MAX_YIELD)
             await self._local.balancer.take_over(network.id)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import defaultdict
 from typing import Final
 
 import structlog
@@ -28,6 +29,9 @@ MANAGER_WAIT: Final = 3.0
 
 REVIEW_INTERVAL: Final = 1.0
 """Seconds between checks of whether these containers have exited or been replaced."""
+
+MAX_REVIEW_RATE: Final = 300
+"""Endpoints to check per second. More of them lengthen the interval, as each check lists /proc."""
 
 CATCH_UP: Final = 10.0
 """Seconds that the engine gets after an outage to disconnect the containers that have ended."""
@@ -60,7 +64,7 @@ class UnconfirmedEndpoints:
         session = self._session
         async with asyncio.TaskGroup() as group:
             if self._of_tasks():
-                group.create_task(self._watcher.follow_health(self._containers_in_engine))
+                group.create_task(self._follow_health())
                 await session.changes.until(lambda: session.has_all_tasks, MANAGER_WAIT)
                 self._review_tasks()
             self._networks.local.may_announce.set()
@@ -68,8 +72,13 @@ class UnconfirmedEndpoints:
                 if not self._of_tasks() and not self._hidden:
                     await self._networks.store.changes.until(self._standalone)
                     await self._watcher.engine_down()
-                await self._follow_session(REVIEW_INTERVAL)
+                count = len(self._networks.store.unconfirmed)
+                await self._follow_session(max(REVIEW_INTERVAL, count / MAX_REVIEW_RATE))
                 await self._check_processes()
+
+    async def _follow_health(self) -> None:
+        await self._networks.local.caught_up.wait()  # This inspects every container.
+        await self._watcher.follow_health(self._containers_in_engine)
 
     async def _follow_session(self, seconds: float) -> None:
         """Review the tasks after each of the managers' updates, for some time."""
@@ -123,9 +132,10 @@ class UnconfirmedEndpoints:
         return network is not None and network.expose(endpoint.endpoint_id, exposure)
 
     def _review_tasks(self) -> None:
+        replaced = self._seemingly_replaced()
         for endpoint in self._of_tasks():
             before = self._verdicts.get(endpoint.endpoint_id, Exposure.FULL)
-            exposure, reason = self._judge(endpoint)
+            exposure, reason = self._judge(endpoint, replaced)
             self._expose(endpoint, exposure)
             if exposure is not before:
                 _log_review(endpoint, exposure, reason)
@@ -136,14 +146,14 @@ class UnconfirmedEndpoints:
                 # The stage is saved, so that the next agent needs no manager to know this.
                 self._networks.backends.set_stage(endpoint.container_id, Stage.DRAINING)
 
-    def _judge(self, endpoint: Attachment) -> tuple[Exposure, str]:
+    def _judge(self, endpoint: Attachment, replaced: set[str]) -> tuple[Exposure, str]:
         """Return how much to announce about an unconfirmed endpoint, and why."""
         if endpoint.netns in self._ended:
             return Exposure.NONE, "its container has no process"
         if not self._is_unwanted(endpoint):
             if endpoint.container_id in self._watcher.unhealthy:
                 return Exposure.DRAINING, "its health check has failed"
-            if self._seems_replaced(endpoint):
+            if endpoint.endpoint_id in replaced:
                 return Exposure.DRAINING, "another task serves in its slot"
             return Exposure.FULL, "it still runs"
         task = self._session.task(endpoint.attachment_id)
@@ -161,15 +171,23 @@ class UnconfirmedEndpoints:
         service_id = endpoint.service.service_id if endpoint.service else ""
         return session.has_all_tasks and service_id not in session.unconfirmed_services
 
-    def _seems_replaced(self, endpoint: Attachment) -> bool:
-        """Return whether gossip shows a replacement, while the managers have said nothing.
+    def _seemingly_replaced(self) -> set[str]:
+        """Return the IDs of the endpoints that gossip shows as replaced, while managers are silent.
 
         A task gives way only once. Otherwise two unconfirmed tasks of one slot could keep giving
         way to each other.
         """
-        if self._session.has_all_tasks or endpoint.endpoint_id in self._has_resumed:
-            return False
-        return self._networks.local.by_id[endpoint.network_id].has_remote_rival(endpoint)
+        if self._session.has_all_tasks:
+            return set()
+        by_network = defaultdict(list)
+        for endpoint in self._of_tasks():
+            if endpoint.endpoint_id not in self._has_resumed:
+                by_network[endpoint.network_id].append(endpoint)
+        return {
+            endpoint.endpoint_id
+            for network_id, endpoints in by_network.items()
+            for endpoint in self._networks.local.by_id[network_id].with_remote_rivals(endpoints)
+        }
 
 
 def _log_review(endpoint: Attachment, exposure: Exposure, reason: str) -> None:

@@ -6,6 +6,7 @@ with work, behind which new containers would have to wait.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 from agent.engines.inspections import TURN_SECONDS
@@ -65,8 +66,12 @@ class Backlog:
                 self._release(own)
 
     async def _take_turn(self, own: ServiceTask) -> None:
-        self._release(own)
-        if self._host.engine.state.value.problem or self._host.networks.is_stalled:
-            return  # No task would finish its turn, and each needs its guards now.
-        resuming = {TaskPhase.FINDING, TaskPhase.RESUMING}
-        await own.changes.until(lambda: own.phase not in resuming, TURN_SECONDS)
+        networks = self._host.networks
+        if self._host.engine.state.value.problem or networks.is_stalled:
+            self._release(own)  # No task would finish its turn, and each needs its guards now.
+        elif networks.running and networks.running.is_catching_up:
+            await asyncio.sleep(TURN_SECONDS)
+        else:
+            self._release(own)
+            resuming = {TaskPhase.FINDING, TaskPhase.RESUMING}
+            await own.changes.until(lambda: own.phase not in resuming, TURN_SECONDS)

@@ -49,9 +49,19 @@ async def test_tasks_that_hang_delay_the_others_by_one_turn_each(monkeypatch):
         assert asked == [f"t{number}" for number in range(COUNT)]
 
 
-@pytest.mark.parametrize("news", ["a new task", "an order", "a removal", "an exit", "an outage"])
-async def test_news_do_not_wait_for_the_other_tasks(monkeypatch, news):
+async def test_no_task_gets_its_turn_while_requests_have_a_head_start(monkeypatch):
     async with restarted(monkeypatch) as (world, asked):
+        for is_catching_up, expected in ((True, 1), (False, COUNT)):
+            world.networks.is_catching_up = is_catching_up
+            await asyncio.sleep((COUNT + 1) * TURN_SECONDS)
+            assert len(asked) == expected
+
+
+@pytest.mark.parametrize("news", ["a new task", "an order", "a removal", "an exit", "an outage"])
+@pytest.mark.parametrize("is_catching_up", [False, True])
+async def test_news_do_not_wait_for_the_other_tasks(monkeypatch, news, is_catching_up):
+    async with restarted(monkeypatch) as (world, asked):
+        world.networks.is_catching_up = is_catching_up
         match news:
             case "a new task":
                 world.assign(task(id="new"))
@@ -65,7 +75,7 @@ async def test_news_do_not_wait_for_the_other_tasks(monkeypatch, news):
                 world.host.engine.state.set(EngineState(phase=EnginePhase.DOWN, problem="down"))
         await asyncio.sleep(TURN_SECONDS)
         assert ("new" if news == "a new task" else LAST) in asked
-        assert len(asked) == (COUNT if news == "an outage" else 3)
+        assert len(asked) == (COUNT if news == "an outage" else 3 - is_catching_up)
 
 
 @pytest.mark.parametrize(

@@ -128,6 +128,7 @@ class FakeNetworks:
     balancing: Any = None
     hangs: bool = False
     is_stalled: bool = False
+    is_catching_up: bool = False
     withdrawn: set[str] = field(default_factory=set)
     confirmed: list[str] = field(default_factory=list)
     clients: Any = field(default_factory=lambda: create_autospec(ClientFilter, instance=True))
