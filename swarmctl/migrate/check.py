@@ -74,11 +74,14 @@ def check_swarm(
     report, workload = _convert(directory, ask_key, plan.networks, "workload")
     plan.bridged = tuple(report["Bridged"])
     plan.mesh_subnets = _mesh_subnets(docker)
+    rehearsed = _rehearse(rehearsal, NodeWorkload.FromString(workload), plan, plan.bridged)
+    if network_defaults.drop_unusable_encryption(docker, plan, rehearsed):
+        return check_swarm(rehearsal, ask_key, plan, force=force)
     findings = [finding for finding in report["Findings"] if finding["Code"] != Code.LOCAL_TASKS]
     findings += _unreachable_managers(nodes)
     findings += _election_stops_tasks(docker, own, nodes)
     findings += _host_obstacles(docker, plan)
-    findings += _rehearse(rehearsal, NodeWorkload.FromString(workload), plan, plan.bridged)
+    findings += rehearsed
     findings += _host_changes(docker, plan)
     stranded = report["StrandedByDrain"] if plan.drains else ()
     for problem in stranded:
@@ -104,6 +107,8 @@ def check_host(rehearsal: Rehearsal, plan: Plan) -> Report:
     if swarm["ControlAvailable"]:
         report, data = _convert(directory, docker.unlock_key, plan.networks, "workload")
         findings += _rehearse(rehearsal, NodeWorkload.FromString(data), plan, report["Bridged"])
+        if network_defaults.drop_unusable_encryption(docker, plan, findings):
+            return check_host(rehearsal, plan)
         networks = engine_workload(docker).networks.networks
         findings += bridging.unmet_needs(networks, plan.networks, is_taken_over=False)
         findings += _default_options(docker, plan, None)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ from swarm.reports.migration import Code, Loss
 from swarmctl.migrate.docker import Docker
 from swarmctl.migrate.dockerd import Dockerd
 from swarmctl.migrate.findings import Finding, Subject
+from swarmctl.migrate.journal import Plan
 
 _CARRIED: Final = (ENCRYPTED_OPTION, MTU_OPTION, "dsr")
 """The default options that have an effect on Docker's overlay networks."""
@@ -132,6 +134,20 @@ def after_takeover(
         yield subject.warning(Code.ENGINE_SETTING, problem, advice, loss)
 
 
+def drop_unusable_encryption(docker: Docker, plan: Plan, findings: Iterable[Finding]) -> bool:
+    """Remove default encryption from the plan if a swarm's only node cannot encrypt.
+
+    Docker encrypts nothing there either. Return whether the plan has changed.
+    """
+    defaults = dict(plan.networks.defaults)
+    if defaults.pop(ENCRYPTED_OPTION, None) is None or not any(map(_cannot_encrypt, findings)):
+        return False
+    if len(docker.nodes()) > 1:
+        return False
+    plan.networks = replace(plan.networks, defaults=defaults)
+    return True
+
+
 def advise_on_encryption(
     findings: Iterable[Finding], defaults: Mapping[str, str], *, is_taken_over: bool
 ) -> None:
@@ -148,9 +164,12 @@ def advise_on_encryption(
         )
     else:
         return
-    for finding in findings:
-        if finding["Code"] == Code.KERNEL and " is encrypted: " in finding["Problem"]:
-            finding["Advice"] = f"resolve this. Or, to migrate without encryption, {remedy}"
+    for finding in filter(_cannot_encrypt, findings):
+        finding["Advice"] = f"resolve this. Or, to migrate without encryption, {remedy}"
+
+
+def _cannot_encrypt(finding: Finding) -> bool:
+    return bool(finding["Code"] == Code.KERNEL and " is encrypted: " in finding["Problem"])
 
 
 def _carried(options: Mapping[str, str]) -> dict[str, str]:

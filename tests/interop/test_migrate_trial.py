@@ -133,26 +133,22 @@ def test_the_default_network_options_in_effect_count_and_not_the_edited_ones(sta
         assert f"on w1 lose the option {MTU_OPTION}" in swarm.migrate("m1", "undo", status=1)
 
 
-def test_a_host_that_cannot_encrypt_is_told_how_to_migrate_without_its_default(start_with):
+def test_a_host_that_cannot_encrypt_drops_its_default_only_if_it_is_alone(start_with):
     start_with({"default-network-opts": {"overlay": {"encrypted": ""}}})
-    with docker_swarm("noesp", managers=("m1",)) as swarm:
+    with docker_swarm("noesp", managers=("m1",), workers=("w1",)) as swarm:
         if "lacks IPsec" not in swarm.swarm("m1", "doctor").stdout:
             pytest.skip("this kernel has ESP")
         engine = swarm["m1"]
         engine.docker("network", "create", "-d", "overlay", "blue")
-        swarm.service("web", "--network=blue", "--replicas=2")
+        swarm.service("web", "--network=blue", "--replicas=2", "--constraint=node.role==manager")
         swarm.await_tasks(web=2)
         (_, first), (_, second) = swarm.running("web")
         engine.docker("exec", first, "ping", "-c1", second)
         assert "remove encrypted from default-network-opts" in swarm.migrate("m1", status=2)
 
-        start_with({})
-        engine.stop()
-        engine.start()
-        swarm.await_running(web=2)
-        swarm.await_ready_to_migrate(web=2)
-        swarm.migrate("m1")
-        (_, first), (_, second) = swarm.running("web")
+        worker = swarm["w1"].docker("info", "--format={{.Swarm.NodeID}}").strip()
+        engine.docker("node", "rm", "--force", worker)
+        assert "will not get the option encrypted" in swarm.migrate("m1")
         engine.docker("exec", first, "ping", "-c1", second)
 
 
