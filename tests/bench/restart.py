@@ -20,6 +20,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from agent.networks.takeover import LULL
 from bench import dense_host, many_projects
 from bench.footprint import own_cpu_seconds
 from bench.rounds import limited
@@ -34,6 +35,8 @@ SUBNET: Final = "10.200.0.0/20"
 MOVING_ADDRESS: Final = "10.200.15.200"
 IDLE_SHARE: Final = 0.2
 """The share of one core below which the agent has finished its work in the background."""
+IDLE_SECONDS: Final = LULL + 2
+"""How long it must stay below that. The work in the background begins only after a lull."""
 
 
 class _Restart(NamedTuple):
@@ -175,13 +178,13 @@ def _agent_age(swarm: Swarm) -> float:
 
 
 def _await_idle(swarm: Swarm) -> float:
-    """Wait until the agent has been idle for two seconds, and return its CPU time so far."""
+    """Wait until the agent is idle, and return its CPU time so far."""
     pid = swarm.lab.state.hosts[HOST].pid
 
     def is_idle() -> bool:
         before = own_cpu_seconds(pid)
-        time.sleep(2)
-        return own_cpu_seconds(pid) - before < 2 * IDLE_SHARE
+        time.sleep(IDLE_SECONDS)
+        return own_cpu_seconds(pid) - before < IDLE_SECONDS * IDLE_SHARE
 
     wait_until(is_idle, seconds=300, what="the agent stays busy", pause=0.01)
     return own_cpu_seconds(pid)
