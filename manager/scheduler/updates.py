@@ -243,7 +243,9 @@ class Update:
 
     def has_taken_over(self, task: Task) -> bool:
         """Return whether a start-first replacement has done enough for the old task to stop."""
-        return task.status.state is TaskState.RUNNING or has_succeeded(task, self._last_monitor)
+        # A returning node may report that a task runs which was given up in its absence.
+        serves = task.status.state is TaskState.RUNNING and is_active(task)
+        return serves or has_succeeded(task, self._last_monitor)
 
     def completion(self, slots: Sequence[Slot], plan: ServicePlan) -> UpdateStatus | None:
         """Return the completed status once all slots are updated and monitoring has ended."""

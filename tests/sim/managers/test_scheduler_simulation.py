@@ -59,6 +59,10 @@ def test_a_task_on_a_down_node_is_not_reported_as_running_while_an_update_fails(
     scenario.simulate(10557651, checker=reports.ReportChecker)
 
 
+def test_an_old_task_does_not_stop_for_a_replacement_that_was_given_up():
+    scenario.simulate(20128, checker=reports.ReportChecker)
+
+
 @pytest.mark.long
 def test_the_rules_hold_while_the_store_changes_during_each_plan(monkeypatch):
     monkeypatch.setattr(offload, "MAX_INLINE_TASKS", 0)
