@@ -25,12 +25,14 @@ class EndpointStore:
         changes: notified whenever an endpoint is saved or deleted.
         unconfirmed: the IDs of the task endpoints that an earlier agent has left, until their task
             confirms them (see :mod:`agent.networks.unconfirmed`).
+        exited_tasks: the IDs of those of their tasks whose container has no process.
     """
 
     def __init__(self, local: LocalNetworks) -> None:
         self._local = local
         self.changes = Changes()
         self.unconfirmed: set[str] = set()
+        self.exited_tasks: set[str] = set()
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def save(self, attachment: Attachment) -> None:

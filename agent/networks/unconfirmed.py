@@ -105,6 +105,8 @@ class UnconfirmedEndpoints:
         ended = await self._watcher.ended(containers)
         # The set only grows, because nothing is found while the engine's directory is missing.
         self._ended.update(own.netns for own in tasks if own.netns in ended)
+        exited = {own.attachment_id for own in tasks if own.netns in self._ended}
+        self._networks.store.exited_tasks = exited
         self._review_tasks()
         self._review_standalone([own for own in standalone if own.netns in ended])
 

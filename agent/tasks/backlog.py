@@ -59,6 +59,14 @@ class Backlog:
                     await self._take_turn(next(iter(self._waiting)))
                     while not events.empty():
                         self._release_container(events.get_nowait().id)
+                    self._release_exited()
+
+    def _release_exited(self) -> None:
+        """Begin the tasks that have ended without an event, because no agent was listening."""
+        networks = self._host.networks.running
+        if networks and (exited := networks.store.exited_tasks):
+            for own in [own for own in self._waiting if own.task.id in exited]:
+                self._release(own)
 
     def _release_container(self, container_id: str) -> None:
         for own, its_id in tuple(self._waiting.items()):

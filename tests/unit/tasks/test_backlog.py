@@ -57,7 +57,9 @@ async def test_no_task_gets_its_turn_while_requests_have_a_head_start(monkeypatc
             assert len(asked) == expected
 
 
-@pytest.mark.parametrize("news", ["a new task", "an order", "a removal", "an exit", "an outage"])
+@pytest.mark.parametrize(
+    "news", ["a new task", "an order", "a removal", "an exit", "an earlier exit", "an outage"]
+)
 @pytest.mark.parametrize("is_catching_up", [False, True])
 async def test_news_do_not_wait_for_the_other_tasks(monkeypatch, news, is_catching_up):
     async with restarted(monkeypatch) as (world, asked):
@@ -71,6 +73,8 @@ async def test_news_do_not_wait_for_the_other_tasks(monkeypatch, news, is_catchi
                 world.remove(LAST)
             case "an exit":
                 world.host.engine._deliver(Event("container", "die", f"c{COUNT - 1}"))
+            case "an earlier exit":
+                world.networks.exited_tasks = {LAST}
             case "an outage":
                 world.host.engine.state.set(EngineState(phase=EnginePhase.DOWN, problem="down"))
         await asyncio.sleep(TURN_SECONDS)

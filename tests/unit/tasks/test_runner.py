@@ -129,6 +129,7 @@ class FakeNetworks:
     hangs: bool = False
     is_stalled: bool = False
     is_catching_up: bool = False
+    exited_tasks: set[str] = field(default_factory=set)
     withdrawn: set[str] = field(default_factory=set)
     confirmed: list[str] = field(default_factory=list)
     clients: Any = field(default_factory=lambda: create_autospec(ClientFilter, instance=True))
