@@ -192,7 +192,7 @@ def load(flags: argparse.Namespace) -> Options:
         )
     options = Options(**{key.replace("-", "_"): value for key, value in values.items()})
     if flags.validate and options.api_tls:
-        options.api_tls.load()
+        options.api_tls.validate()
     return options
 
 

@@ -20,6 +20,7 @@ from agent.diagnostics.foreign_answers import ForeignAnswers, locate
 from agent.diagnostics.inventory import find_listeners, find_volumes
 from agent.diagnostics.listeners import listeners
 from agent.diagnostics.stalls import find_stalls
+from agent.diagnostics.tls_port import tls_problems
 from agent.dns.names import fold
 from agent.engines.gateways import OVERFLOW
 from agent.flows import FlowRecorder
@@ -247,10 +248,11 @@ class Answers:
 
     async def _node(self) -> NodeFacts:
         member = self._member
-        disk, disks, engine_problems = await asyncio.gather(
+        disk, disks, engine_problems, api_problems = await asyncio.gather(
             self._disks.of_state(member.settings.state_dir),
             self._disks.of_engine(member.engine.last),
             self._engine_problems(),
+            tls_problems(member.settings),
         )
         running = member.running
         facts = NodeFacts(
@@ -281,7 +283,7 @@ class Answers:
         )
         if running.dataplane is not None:
             problems = await running.dataplane.preflight() + await self._port_warnings()
-            problems += engine_problems + member.engine.busy.problems()
+            problems += engine_problems + member.engine.busy.problems() + api_problems
             if running.networks:
                 problems += await running.networks.local.takeover_warnings()
             if running.networks and any(own.is_overflow for own in running.networks.attachments()):

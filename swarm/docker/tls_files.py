@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import re
 import ssl
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from cryptography import x509
 
 from swarm.errors import HostError
 from swarm.identity.certs import Credentials
@@ -47,6 +50,16 @@ class TlsFiles(NamedTuple):
                 f"{self.tlscert} and {self.tlskey} must be a certificate and its key ({reason})"
             ) from error
         return Credentials(root_pem=roots, cert_pem=certificate, key_pem=key)
+
+    def validate(self) -> None:
+        """Raise HostError if a server cannot use the files, or clients would refuse it by date."""
+        try:
+            certificate = x509.load_pem_x509_certificate(self.load().cert_pem)
+        except ValueError:  # OpenSSL, which has loaded it, accepts more encodings.
+            return
+        start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+        if not start <= datetime.now(UTC) <= end:
+            raise HostError(f"{self.tlscert} is valid only from {start:%F %R} to {end:%F %R} UTC")
 
 
 def authorities(credentials: Credentials) -> set[bytes]:

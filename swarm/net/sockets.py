@@ -58,6 +58,9 @@ def split_target(target: str) -> tuple[str, int]:
         raise InvalidArgumentError(f"{target[:256]!r} is not host:port")
     if not 1 <= int(port) <= 65535:
         raise InvalidArgumentError(f"port {port} is not between 1 and 65535")
+    if "://" in host and not bracketed:
+        plain = target.partition("://")[2]
+        raise InvalidArgumentError(f"write the address without a scheme: {plain[:256]}")
     if ":" in host and not bracketed:
         raise InvalidArgumentError(f"write the IPv6 address in brackets: [{host[:256]}]:{port}")
     return host, int(port)

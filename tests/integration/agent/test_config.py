@@ -167,6 +167,11 @@ def test_a_bad_tls_file_fails_the_validation_but_not_the_start(file, load, name,
         load("--validate")
 
 
+def test_an_address_in_dockerds_spelling_gets_the_right_one(file, load):
+    with pytest.raises(InvalidArgumentError, match=r"without a scheme: 0\.0\.0\.0:2376"):
+        load("--api-addr=tcp://0.0.0.0:2376")
+
+
 def test_there_is_no_tls_port_without_a_ca_for_its_clients(file, load):
     with pytest.raises(InvalidArgumentError, match="set api-tlscacert too"):
         load("--api-tlscert=cert.pem", "--api-tlskey=key.pem")
