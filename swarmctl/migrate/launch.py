@@ -30,7 +30,7 @@ class WouldNotStartError(HostError):
     """Docker would not come back with its containers after a restart."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"Docker would not start with its current configuration ({reason})")
+        super().__init__(f"Docker would not start again with its containers ({reason})")
         self.reason = reason
 
 

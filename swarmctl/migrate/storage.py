@@ -51,6 +51,7 @@ class Location(NamedTuple):
         if self.old and self.new and self.old != self.new:
             raise WouldNotStartError(
                 f"{self.subject} changes from {self.old} to {self.new}, which hides the containers"
+                " after any restart; see daemon.json and dockerd's command line"
             )
 
 

@@ -63,7 +63,7 @@ def findings(
             continue
         restart = _RESTARTS
         if restarts_engine and dockerd.unit:
-            restart = "The containers keep running, unless the host has been migrated by then"
+            restart = "The containers keep running; moving the port after the migration stops them"
         steps = [
             *_release(dockerd, address),
             *_configure(address, files),
