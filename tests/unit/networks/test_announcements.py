@@ -205,6 +205,7 @@ async def test_a_task_without_a_process_is_not_announced(restarted, has_manager)
     async with gossiping(restarted) as networks:
         assert not restarted.gossip.entries
         assert not networks.local.by_id[network().id].endpoints.rows
+        assert networks.store.exited_tasks == {"t1"}
 
 
 async def test_a_task_that_exits_while_no_manager_answers_is_withdrawn(restarted):
