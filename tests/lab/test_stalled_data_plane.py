@@ -55,7 +55,12 @@ def test_a_daemon_that_stalls_while_it_starts_reports_exits_and_can_be_drained()
         lab = hosts.lab
 
         def set_availability(node, availability):
-            hosts.docker("m1", "node", "update", "--availability", availability, node)
+            # The command reads the node first, and fails if its status changes before the write.
+            command = ("docker", "node", "update", "--availability", availability, node)
+            result = eventually(
+                lambda: lab.run("m1", *command), lambda done: "out of sequence" not in done.stderr
+            )
+            assert result.returncode == 0, result.stderr
 
         def create(name, *options, network="net"):
             hosts.docker(
