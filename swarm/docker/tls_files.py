@@ -53,8 +53,9 @@ class TlsFiles(NamedTuple):
 
     def validate(self) -> None:
         """Raise HostError if a server cannot use the files, or clients would refuse it by date."""
+        self.load()
         try:
-            certificate = x509.load_pem_x509_certificate(self.load().cert_pem)
+            certificate = x509.load_pem_x509_certificate(_read(self.tlscert))
         except ValueError:  # OpenSSL, which has loaded it, accepts more encodings.
             return
         start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
