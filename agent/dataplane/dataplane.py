@@ -232,7 +232,7 @@ class Dataplane:
         async with self._worker.running(self._settings):
             try:
                 await self._call(self._connect_callbacks, asyncio.get_running_loop())
-                await self.run_in(HOST, drops.stop)
+                await self.run_in(HOST, drops.remove_leftovers)
                 await self._call(lambda node: node.routes.read())
                 await self._call(lambda node: node.underlay.has_changed())
                 await self.key_exchange.start()

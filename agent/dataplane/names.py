@@ -42,6 +42,9 @@ PORT_RESETS_TABLE: Final = "overswarm-port-resets"
 MESH_MARK_TABLE: Final = "overswarm-mesh"
 """The nftables table that marks routing mesh packets, on the host and in the ingress router."""
 
+WATCH_TABLES: Final = tuple(f"overswarm-watch{slot}" for slot in range(4))
+"""The temporary nftables tables that follow test packets, one for each concurrent run."""
+
 VXLAN_PREFIX: Final = "vx-"
 PORT_PREFIX: Final = "ep"
 OUTBOUND_PREFIX: Final = "gw"
@@ -86,6 +89,8 @@ on both hosts.
 """
 TUNNEL_ZONE: Final = 0x6F75
 """The host's conntrack zone for packets to the data path port."""
+TEST_PACKET_MARK: Final = 0x6007_0002
+"""The mark of test packets in a router's forward hook. Policies do not record them as flows."""
 
 BROADCAST_MAC: Final = "ff:ff:ff:ff:ff:ff"
 DEFAULT_MAC: Final = "00:00:00:00:00:00"

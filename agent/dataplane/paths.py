@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from agent.dataplane import names
-from agent.dataplane.drivers import drops, host_ipsec
+from agent.dataplane.drivers import drops, host_ipsec, nftrace
 from agent.dataplane.kernel.path_probe import PathResult
 from agent.dataplane.liveness import Liveness
 from agent.dataplane.model import DataplaneSettings
@@ -181,7 +181,7 @@ class Paths:
         """Probe paths while the kernel reports which firewall rules drop the packets."""
         port = self._settings.port
         async with self._tracing:
-            with drops.listen() as sock:
+            with nftrace.listen() as sock:
                 try:
                     await self._worker.run_in(HOST, lambda nft: drops.start(nft, port, vteps))
                     results = await self._measure(vteps)
@@ -217,6 +217,7 @@ class Paths:
                 host_ipsec=str(path.host_policy or ""),
                 ipsec_conflict=path.has_conflict,
                 drops=tuple(sorted(trace.drops.get(vtep, ()))),
+                rejected_senders=tuple(sorted(map(str, trace.rejected))) if not result else (),
             )
             if result is not None:
                 facts = replace(

@@ -16,10 +16,14 @@ from agent.diagnostics import compat_rules
 from agent.diagnostics.announcements import list_announcements
 from agent.diagnostics.connections import Place, connect
 from agent.diagnostics.disks import DiskUsage
+from agent.diagnostics.endpoints import describe_endpoint, find_clients, parse_address
 from agent.diagnostics.foreign_answers import ForeignAnswers, locate
+from agent.diagnostics.host_checks import check_host
 from agent.diagnostics.inventory import find_listeners, find_volumes
 from agent.diagnostics.listeners import listeners
+from agent.diagnostics.packet_answers import PacketAnswers
 from agent.diagnostics.stalls import find_stalls
+from agent.diagnostics.survey import survey
 from agent.diagnostics.tls_port import tls_problems
 from agent.dns.names import fold
 from agent.engines.gateways import OVERFLOW
@@ -30,7 +34,7 @@ from agent.member.certificate import expiry
 from agent.member.member import Member
 from agent.networks import Attachment, LocalNetwork
 from agent.runtime.runtime import Runtime
-from swarm.contract import SHORT_ID
+from swarm.contract import SHORT_ID, VXLAN_PORT
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, SwarmError
 from swarm.linux import cgroups
 from swarm.release import version
@@ -81,6 +85,11 @@ class Answers:
         self._runtime = runtime
         self._foreign = ForeignAnswers()
         self._disks = DiskUsage()
+        self._packets = PacketAnswers()
+
+    def stop_watches(self) -> None:
+        """Begin to remove the tables that follow the doctor's test packets."""
+        self._packets.watches.stop_all()
 
     async def answer(self, question: Question) -> Facts:
         if question.find is not None:
@@ -113,6 +122,30 @@ class Answers:
             return Facts(foreign=await self._foreign_uses(question.foreign))
         if question.flows is not None:
             return await self._flows().answer(question.flows)
+        return await self._answer_doctor(question)
+
+    async def _answer_doctor(self, question: Question) -> Facts:
+        """Answer the queries with which the doctor tests services and other nodes' hosts."""
+        member = self._member
+        if question.survey is not None:
+            networks = member.networks()
+            running = member.running.running_tasks() if member.running else []
+            _limited(question.survey.task_ids)
+            return Facts(survey=await survey(networks, member.engine, running, question.survey))
+        if question.clients is not None:
+            servers = _limited(question.clients.servers)
+            return Facts(clients=tuple(find_clients(member.networks().local, servers)))
+        if question.send is not None:
+            return Facts(replies=await self._packets.send(member.networks(), question.send))
+        if question.watch is not None:
+            _limited(question.watch.namespaces)
+            run_dir = member.settings.run_dir
+            return Facts(
+                watch=await self._packets.watch(member.networks(), run_dir, question.watch)
+            )
+        if question.host_checks is not None:
+            port = member.running.data_path_port if member.running else VXLAN_PORT
+            return Facts(host_checks=await check_host(port))
         raise InvalidArgumentError("this node does not support this query: update its agent")
 
     # -- endpoints ---------------------------------------------------------------------------
@@ -134,7 +167,8 @@ class Answers:
                         attached.add(attachment.container_id)
                         default = "starting" if attachment.waiting else "running"
                         state = states.get(attachment.container_id, default)
-                        yield self._local(reference, network, attachment, state)
+                        endpoint = describe_endpoint(networks.local, attachment)
+                        yield replace(endpoint, reference=reference, state=state)
                 yield from _remote(reference, network)
             for container in containers:
                 spec = container.spec
@@ -145,26 +179,6 @@ class Answers:
                         container=spec.name,
                         state=container.state.value,
                     )
-
-    def _local(
-        self, reference: str, network: LocalNetwork, attachment: Attachment, state: str
-    ) -> EndpointFacts:
-        service = attachment.service
-        return EndpointFacts(
-            reference=reference,
-            endpoint_id=attachment.endpoint_id,
-            container_id=attachment.shown_id,
-            container=attachment.shown_name,
-            state=state,
-            network_id=network.id,
-            network=network.name,
-            addresses=tuple(map(str, attachment.ips)),
-            mac=attachment.mac,
-            vtep="" if self._member.info is None else self._member.info.addresses.data_path,
-            service="" if service is None else service.service_name,
-            virtual_ips=() if service is None else service.virtual_ips,
-            interface=attachment.interface,
-        )
 
     async def _with_listeners(self, endpoint: EndpointFacts) -> EndpointFacts:
         if endpoint.remote or not endpoint.endpoint_id:
@@ -189,16 +203,16 @@ class Answers:
     # -- paths -------------------------------------------------------------------------------
 
     async def _path(self, question: PathQuestion) -> PathFacts:
-        address = _address(question.address)
+        address = parse_address(question.address)
         return await self._dataplane().examine_path(question.endpoint_id, address)
 
     def _policy(self, question: PolicyQuestion) -> PolicyFacts | None:
         networks = self._member.networks()
         attachment = self._attachment(question.endpoint_id)
-        return networks.local.explain(attachment, _address(question.address), question.port)
+        return networks.local.explain(attachment, parse_address(question.address), question.port)
 
     async def _probe(self, question: ProbeQuestion) -> tuple[ProbeFacts, ...]:
-        vteps = dict.fromkeys(map(_address, _limited(question.vteps)))
+        vteps = dict.fromkeys(map(parse_address, _limited(question.vteps)))
         running = self._member.running
         port = 0 if running is None else running.data_path_port
         probes = await self._dataplane().examine_tunnels(tuple(vteps))
@@ -209,7 +223,7 @@ class Answers:
         vteps = {}
         for host in _limited(question.hosts):
             network = networks.get(host.network_id)
-            if network is not None and (peer := network.remote.get(_address(host.address))):
+            if network is not None and (peer := network.remote.get(parse_address(host.address))):
                 vteps[host.node_id] = peer.vtep
         answering = await self._dataplane().answering(set(vteps.values()))
         return tuple(node_id for node_id, vtep in vteps.items() if vtep in answering)
@@ -219,7 +233,7 @@ class Answers:
         networks = [network for network in in_use if not network.network.spec.ingress]
         ids = frozenset(_limited(question.endpoint_ids))
         if question.address:
-            return await locate(networks, ids, _address(question.address))
+            return await locate(networks, ids, parse_address(question.address))
         return await self._foreign.dropped(self._dataplane(), networks, ids)
 
     def _dataplane(self) -> Dataplane:
@@ -357,13 +371,6 @@ def _limited(items: tuple[T, ...]) -> tuple[T, ...]:
     if len(items) > MAX_ITEMS:
         raise InvalidArgumentError(f"a question may have at most {MAX_ITEMS} items")
     return items
-
-
-def _address(text: str) -> IPAddress:
-    try:
-        return ipaddress.ip_address(text)
-    except ValueError as error:
-        raise InvalidArgumentError(f"{text[:50]!r} is not an IP address") from error
 
 
 def _names(attachment: Attachment) -> list[str]:

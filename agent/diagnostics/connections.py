@@ -31,6 +31,8 @@ NONCE: Final = 16
 """Size in bytes of the nonce that matches a reply to its probe."""
 
 MAX_PORT: Final = 65_535
+MAX_LABEL: Final = 63
+"""Maximum length of one part of a DNS name."""
 
 _T = TypeVar("_T")
 
@@ -79,6 +81,22 @@ async def connect(place: Place, target: Target) -> ConnectionFacts:
     )
 
 
+async def ask_name_server(place: Place, name: str) -> ConnectionFacts:
+    """Resolve a name in a container. Without a name, only test that its name server answers."""
+    if name and all(0 < len(label) <= MAX_LABEL for label in name.split(".")):
+        return await connect(place, Target(protocol="dns", host=name))
+    try:
+        async with asyncio.timeout(TIMEOUT):
+            await _query(place, ".", "A", "CH")  # The server refuses this class, and asks no other.
+    except TimeoutError:
+        return ConnectionFacts(error="no answer")
+    except OSError as failure:
+        return ConnectionFacts(error=failure.strerror or str(failure))
+    except SwarmError as failure:
+        return ConnectionFacts(error=str(failure))
+    return ConnectionFacts()
+
+
 async def _open(place: Place, version: int, kind: int, protocol: int = 0) -> socket.socket:
     """Open a non-blocking socket in a network namespace, using a worker thread."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
@@ -125,14 +143,14 @@ async def _resolve(place: Place, host: str) -> tuple[IPAddress, ...]:
     return tuple(addresses)
 
 
-async def _query(place: Place, name: str, kind: str) -> list[IPAddress]:
+async def _query(place: Place, name: str, kind: str, rdclass: str = "IN") -> list[IPAddress]:
     """Query the container's name server for A or AAAA records."""
     import dns.exception  # large, and only needed on nodes with containers
     import dns.message
     import dns.rdatatype
 
     try:
-        query = dns.message.make_query(name, kind)
+        query = dns.message.make_query(name, kind, rdclass)
     except dns.exception.DNSException as error:
         raise InvalidArgumentError(f"{name[:255]!r} is not a name: {error}") from error
     loop = asyncio.get_running_loop()

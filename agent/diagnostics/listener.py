@@ -34,8 +34,11 @@ async def listen(answers: Answers, session: Session) -> None:
             task = group.create_task(_answer(answers, session, message))
             task.add_done_callback(lambda _: free.release())
 
-    async with asyncio.TaskGroup() as group:
-        await session.follow(read_questions)
+    try:
+        async with asyncio.TaskGroup() as group:
+            await session.follow(read_questions)
+    finally:
+        answers.stop_watches()
 
 
 async def _answer(answers: Answers, session: Session, message: pb.ListenResponse) -> None:

@@ -20,11 +20,15 @@ def name_servers(path: Path = RESOLV_CONF) -> tuple[str, ...]:
     """Return the first three name servers in a resolv.conf file, or none if it is unreadable."""
     try:
         with path.open("rb", buffering=0) as file:  # Unbuffered is cheapest for polling.
-            lines = file.readall().decode(errors="replace").splitlines()
+            return parse_name_servers(file.readall())
     except OSError:
         return ()
+
+
+def parse_name_servers(content: bytes) -> tuple[str, ...]:
+    """Return the first three name servers in the content of a resolv.conf file."""
     servers = []
-    for line in lines:
+    for line in content.decode(errors="replace").splitlines():
         match line.split():
             case ["nameserver", address, *_]:
                 servers.append(address)

@@ -121,10 +121,13 @@ _IFA_FLAGS = 8
 _IFA_F_NODAD = 0x02
 _IFA_F_NOPREFIXROUTE = 0x200
 RTA_DST = 1
+_RTA_SRC = 2
+_RTA_IIF = 3
 _RTA_OIF = 4
 _RTA_GATEWAY = 5
 _RTA_MULTIPATH = 9
 _RTA_TABLE = 15
+_RTA_MARK = 16
 _RTA_VIA = 18
 _RTA_PRIORITY: Final = 6
 _RTNH_F_ONLINK: Final = 4
@@ -706,13 +709,27 @@ class RouteSocket(NetlinkSocket):
                 routes.append(parse_route(body))
         return routes
 
-    def route_to(self, ip: IPAddress) -> RouteEntry | None:
-        """Return the route that packets to ``ip`` would take, or None if they would be refused."""
-        header = _RTMSG.pack(
-            FAMILY[ip.version], ip.max_prefixlen, 0, 0, 0, 0, 0, 0, _RTM_F_FIB_MATCH
+    def route_to(
+        self, ip: IPAddress, *, source: IPAddress | None = None, arrival: int = 0, mark: int = 0
+    ) -> RouteEntry | None:
+        """Return the route that packets to ``ip`` would take, or None if they would be refused.
+
+        ``arrival`` is the index of the link on which they arrive, or 0 if they are sent from here.
+        """
+        source_length = 0 if source is None else source.max_prefixlen
+        request = _RTMSG.pack(
+            FAMILY[ip.version], ip.max_prefixlen, source_length, 0, 0, 0, 0, 0, _RTM_F_FIB_MATCH
         )
+        for kind, value in (
+            (RTA_DST, ip),
+            (_RTA_SRC, source),
+            (_RTA_IIF, arrival),
+            (_RTA_MARK, mark),
+        ):
+            if value:
+                request += attribute(kind, value)
         try:
-            body = self.get(Message(GETROUTE, 0, header + attribute(RTA_DST, ip)))
+            body = self.get(Message(GETROUTE, 0, request))
         except NetlinkError:  # there is no route, or it is unreachable, prohibited or a black hole
             return None
         return None if body is None else parse_route(body)

@@ -21,17 +21,21 @@ _UNCONNECTED: Final = "07"  # TCP_CLOSE: a UDP socket without a peer
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
 _REQUEST: Final = struct.Struct("=BB2xI48x")  # inet_diag_req_v2: family, protocol, states
-_ANSWER: Final = struct.Struct("=4x2s2x16s44xI")  # inet_diag_msg: port, address, inode
+_ANSWER: Final = struct.Struct("=4x2s2x16s32xI8xI")  # inet_diag_msg: port, address, queue, inode
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listener:
-    """A socket that accepts connections or datagrams; ``inode`` identifies it."""
+    """A socket that accepts connections or datagrams; ``inode`` identifies it.
+
+    ``waiting`` counts the TCP connections that its process has not accepted yet, if that is known.
+    """
 
     protocol: str
     ip: IPv4Address | IPv6Address
     port: int
     inode: str
+    waiting: int = 0
 
 
 def listeners() -> Iterator[Listener]:
@@ -53,9 +57,14 @@ def _ask_for_tcp() -> Iterator[Listener]:
         for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
             request = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << int(_LISTEN, 16))
             for body in netlink.dump(Message(_SOCK_DIAG_BY_FAMILY, 0, request)):
-                port, address, inode = _ANSWER.unpack_from(body)
-                ip = ipaddress.ip_address(address[:size])
-                yield Listener(protocol="tcp", ip=ip, port=int.from_bytes(port), inode=str(inode))
+                port, address, waiting, inode = _ANSWER.unpack_from(body)
+                yield Listener(
+                    protocol="tcp",
+                    ip=ipaddress.ip_address(address[:size]),
+                    port=int.from_bytes(port),
+                    inode=str(inode),
+                    waiting=waiting,
+                )
 
 
 def _read_tables(protocol: str, state: str) -> Iterator[Listener]:

@@ -66,7 +66,7 @@ from agent.watched import Changes
 from swarm.contract import IPSEC_KEYS, VXLAN_PORT
 from swarm.errors import HostError, SwarmError
 from swarm.identity.certs import Credentials, Role
-from swarm.model import Network, NodeDescription, NodeRole, Peer
+from swarm.model import Network, NodeDescription, NodeRole, Peer, Task
 from swarm.reports.overlaps import SubnetOverlap
 from swarm.reports.problems import Problem
 from swarm.settings.routes import routes_of
@@ -406,6 +406,10 @@ class RunningMember:
         self._changes.notify()
         if self._tasks is not None:
             await self._tasks.stop_all()
+
+    def running_tasks(self) -> list[tuple[Task, str]]:
+        """Return the tasks that count as running and should go on, with their containers' IDs."""
+        return self._tasks.running() if self._tasks else []
 
     @property
     def leave_warning(self) -> Problem | None:

@@ -12,9 +12,9 @@ from swarm.util.ip import IPAddress
 
 
 def explain_network(
-    table: NetworkTable, source: IPAddress, address: IPAddress, port: int
+    table: NetworkTable, source: IPAddress, address: IPAddress, port: int, transport: str = "tcp"
 ) -> PolicyFacts:
-    """Evaluate a network's rules for a TCP connection. Port 0 matches any connection."""
+    """Evaluate a network's rules for a TCP or UDP connection. Port 0 matches any connection."""
     client = table.identity(source) or Identity()
     name, rules, stack = table.server(address)
 
@@ -34,7 +34,7 @@ def explain_network(
         server=name,
         is_service=bool(server.service),
         rules=tuple(map(str, rules)),
-        rule=matching_rule("tcp" if port else "", port),
+        rule=matching_rule(transport if port else "", port),
         ping=bool(matching_rule("icmp", 0)),
     )
 

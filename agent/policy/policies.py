@@ -129,7 +129,12 @@ class Policies:
         return identity
 
     def explain(
-        self, network_id: str, source: IPAddress, address: IPAddress, port: int
+        self,
+        network_id: str,
+        source: IPAddress,
+        address: IPAddress,
+        port: int,
+        transport: str = "tcp",
     ) -> PolicyFacts | None:
         """Evaluate a network's rules for a connection. Return None if the network is open."""
         network = self._networks.get(network_id)
@@ -137,7 +142,7 @@ class Policies:
             return explain_ingress(network.isolation, source)
         if network is None or network.table is None:
             return None
-        return explain_network(network.table, source, address, port)
+        return explain_network(network.table, source, address, port, transport)
 
     def explain_outbound(self, interface: str, address: IPAddress, port: int) -> PolicyFacts | None:
         """Evaluate a container's outbound rules for a connection. Return None if it has none."""

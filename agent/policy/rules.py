@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from agent.dataplane.names import PORT_PREFIX, ROUTER_LINK_LOCAL, VXLAN_PREFIX
+from agent.dataplane.names import PORT_PREFIX, ROUTER_LINK_LOCAL, TEST_PACKET_MARK, VXLAN_PREFIX
 from agent.dataplane.plan.matches import IP
 from agent.nft import Table
 from agent.policy.matches import (
@@ -63,6 +63,7 @@ _OWN_REPORT: Final = f"ip6 saddr {{ ::, {ROUTER_LINK_LOCAL.ip} }} icmpv6 type ml
 The kernel leaves a nonzero mark on them, so they would be mistaken for multicast copies.
 """
 _COPY: Final = f"ct state untracked meta mark != 0 oifname {_LOCAL}"
+_SKIP_TESTS: Final = f"meta mark {TEST_PACKET_MARK:#x} return"
 _NO_SYN: Final = "tcp flags & syn == 0"
 _EPHEMERAL: Final = 32768
 """The start of Linux's default ephemeral port range."""
@@ -252,7 +253,7 @@ def _fixed_chains(
         ends = f"{{ip}} {direction.client} . {{ip}} {direction.server}"
         for verdict in (ALLOWED, outcome):
             record = f"{verdict}-{direction.name}"
-            chains[record] = record_rules(verdict, ends, direction.port)
+            chains[record] = (_SKIP_TESTS, *record_rules(verdict, ends, direction.port))
             if verdict != REFUSED:
                 chains[f"own-{record}"] = (
                     f"{direction.interface} {_LOCAL} goto {record}",

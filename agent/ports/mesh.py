@@ -214,9 +214,13 @@ class RoutingMesh:
         )
         return ingress.network.id, key, record.encode()
 
+    def contested_ports(self) -> list[Port]:
+        """Return the published ports that are already in use on this host."""
+        return sorted(self._ports.contested())
+
     def warnings(self) -> Iterator[Problem]:
         """Yield a problem for each published port that is already in use on this host."""
-        for protocol, number in sorted(self._ports.contested()):
+        for protocol, number in self.contested_ports():
             yield Problem(
                 text=f"another program uses published port {number}/{protocol}, so clients that"
                 " connect to it here do not reach the service",

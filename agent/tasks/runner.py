@@ -188,6 +188,15 @@ class TaskRunner:
         known = self._tasks.get(task_id)
         return None if known is None else known.container.observed
 
+    def running(self) -> list[tuple[Task, str]]:
+        """Return the tasks that count as running and should go on, with their containers' IDs."""
+        tasks = []
+        for known in self._tasks.values():
+            if known.reporter.state is TaskState.RUNNING and not known.should_stop:
+                container = known.container.observed or known.task.status.container
+                tasks.append((known.task, container.container_id if container else ""))
+        return tasks
+
     def _start(self, task: Task, *, has_image: bool) -> None:
         if self._is_leaving:  # A new task would be left without its networks.
             return

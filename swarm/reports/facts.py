@@ -13,11 +13,18 @@ from typing import Final
 
 from swarm.reports.flows import FlowFacts, FlowsQuestion, RecordingFacts
 from swarm.reports.overlaps import SubnetOverlap
+from swarm.reports.packets import ReplyFacts, SendQuestion, WatchFacts, WatchQuestion
 from swarm.reports.problems import Problem
 from swarm.reports.stalls import Stall
 
 MAX_ANNOUNCEMENTS: Final = 10_000
 """Maximum number of endpoints in the answer to an AnnouncementsQuestion."""
+
+MAX_SURVEYED: Final = 200
+"""Maximum number of tasks in the answer to a SurveyQuestion."""
+
+MAX_SURVEYED_PORTS: Final = 8
+"""Maximum number of published ports that a survey lists for one task."""
 
 INGRESS_MODE: Final = "ingress"
 """The value of ``PolicyFacts.mode`` for an address on the ingress network.
@@ -113,6 +120,31 @@ class AnnouncementsQuestion:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SurveyQuestion:
+    task_ids: tuple[str, ...] = ()
+    service: str = ""
+    node_addresses: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerAddress:
+    network_id: str = ""
+    address: str = ""
+    protocol: str = ""
+    port: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClientsQuestion:
+    servers: tuple[ServerAddress, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostChecksQuestion:
+    pass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Question:
     find: FindQuestion | None = None
     path: PathQuestion | None = None
@@ -127,6 +159,11 @@ class Question:
     announcements: AnnouncementsQuestion | None = None
     inventory: InventoryQuestion | None = None
     foreign: ForeignQuestion | None = None
+    survey: SurveyQuestion | None = None
+    clients: ClientsQuestion | None = None
+    watch: WatchQuestion | None = None
+    send: SendQuestion | None = None
+    host_checks: HostChecksQuestion | None = None
 
 
 # Answers
@@ -138,6 +175,7 @@ class ListenerFacts:
     address: str = ""
     port: int = 0
     process: str = ""
+    waiting: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -262,6 +300,7 @@ class ProbeFacts:
     avoided: bool = False
     encrypted_avoided: bool = False
     port: int = 0
+    rejected_senders: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -359,6 +398,93 @@ class AnnouncementFacts:
     has_ended: bool = False
 
 
+class BackendState(StrEnum):
+    """The values of :attr:`TaskEndpointFacts.state`."""
+
+    SERVING = "serving"
+    PORTLESS = "portless"
+    STARTING = "starting"
+    WITHDRAWN = "withdrawn"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskEndpointFacts:
+    endpoint: EndpointFacts = EndpointFacts()
+    is_ingress: bool = False
+    state: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublishedPortFacts:
+    protocol: str = ""
+    published: int = 0
+    target: int = 0
+    in_mesh: bool = False
+    clients: str = ""
+    prefixes: tuple[str, ...] = ()
+
+
+class WayOut(StrEnum):
+    """The values of :attr:`TaskFacts.way_out`."""
+
+    NOT_WANTED = ""
+    OPEN = "open"
+    NO_ROUTE = "no-route"
+    OWN_ROUTE = "own-route"
+    RESTRICTED = "restricted"
+    HOST_HAS_NONE = "host-has-none"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskFacts:
+    id: str = ""
+    name: str = ""
+    service_id: str = ""
+    service: str = ""
+    container_id: str = ""
+    error: str = ""
+    endpoints: tuple[TaskEndpointFacts, ...] = ()
+    missing_networks: tuple[str, ...] = ()
+    ports: tuple[PublishedPortFacts, ...] = ()
+    port_count: int = 0
+    listeners: tuple[ListenerFacts, ...] = ()
+    is_on_host: bool = False
+    is_paused: bool = False
+    stopped_servers: tuple[str, ...] = ()
+    may_route: bool = False
+    lookup: ConnectionFacts | None = None
+    has_own_resolver: bool = False
+    name_servers: tuple[str, ...] = ()
+    way_out: str = ""
+    outside_address: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SurveyFacts:
+    tasks: tuple[TaskFacts, ...] = ()
+    task_count: int = 0
+    addresses: tuple[str, ...] = ()
+    ingress_id: str = ""
+    contested_ports: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClientFacts:
+    endpoint: EndpointFacts | None = None
+    is_refused: bool = False
+    has_policy: bool = False
+    is_backend: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostCheck:
+    name: str = ""
+    status: str = ""
+    text: str = ""
+    fault: str = ""
+    fix: str = ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
     endpoints: tuple[EndpointFacts, ...] = ()
@@ -375,3 +501,8 @@ class Facts:
     announcements: tuple[AnnouncementFacts, ...] = ()
     inventory: InventoryFacts | None = None
     foreign: tuple[ForeignFacts, ...] = ()
+    survey: SurveyFacts | None = None
+    clients: tuple[ClientFacts, ...] = ()
+    watch: WatchFacts | None = None
+    replies: tuple[ReplyFacts, ...] = ()
+    host_checks: tuple[HostCheck, ...] = ()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -12,12 +13,14 @@ from swarm.api import codec
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.contract import ENCRYPT_NETWORKS_LABEL, GOSSIP_PORT, VXLAN_PORT
-from swarm.errors import SwarmError
+from swarm.errors import NotFoundError, SwarmError
+from swarm.model import NodeState
 from swarm.net.sockets import split_target
 from swarm.reports.facts import (
     ConnectQuestion,
     Facts,
     ForeignQuestion,
+    HostChecksQuestion,
     NodeFacts,
     NodeQuestion,
     ProbeFacts,
@@ -28,6 +31,7 @@ from swarm.reports.facts import (
 )
 from swarm.reports.stalls import Part, Stall
 from swarm.settings.label_values import is_on
+from swarm.util.lookup import lookup
 from swarmctl.diagnose.check import Check, failed, passed, warning
 from swarmctl.diagnose.health.backend_tables import check_backends
 from swarmctl.diagnose.health.cluster import judge_cluster
@@ -46,15 +50,21 @@ from swarmctl.diagnose.health.compat_problems import (
 )
 from swarmctl.diagnose.health.images import check_images
 from swarmctl.diagnose.health.members import judge_engine, judge_problem, judge_stalls
+from swarmctl.diagnose.health.other_hosts import judge_other_hosts
 from swarmctl.diagnose.health.proxies import check_traefik
+from swarmctl.diagnose.health.services import judge_services
 from swarmctl.diagnose.health.unencrypted import judge_unencrypted_traffic
 from swarmctl.diagnose.local.host import check_cgroups, check_host, judge_absent_daemon
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.paths.foreign import judge_networks
 from swarmctl.diagnose.paths.foreign_paths import ask_foreign
+from swarmctl.diagnose.probes.rounds import check_services
 from swarmctl.policy.cluster import read_specs
 
 MAX_POLICY_FINDINGS: Final = 10
+
+HOST_CHECKS_TIMEOUT: Final = 20.0
+"""Seconds in which the other nodes have to check their hosts."""
 
 MAX_ALL_TUNNELS: Final = 50
 """Largest cluster, in nodes, in which the tunnels between all pairs of nodes are tested."""
@@ -88,8 +98,48 @@ def examine(
         yield judge_absent_daemon(str(error))
         return
     port = info.data_path_port or VXLAN_PORT
-    host_checks = list(check_host(state_dir, daemon_runs=True, vxlan_port=port))
+    with ThreadPoolExecutor(max_workers=1) as pool:  # The host's checks mostly wait for programs.
+        on_host = pool.submit(list, check_host(state_dir, daemon_runs=True, vxlan_port=port))
+        others = list(_examine_daemon(client, info, progress))
+        host_checks: list[Check] = on_host.result()
     yield from host_checks
+    yield from _without_repetition(others, host_checks)
+
+
+def examine_service(
+    client: Client, reference: str, *, progress: Callable[[str], None] = lambda _: None
+) -> Iterator[Check]:
+    """Yield the checks of one service, with tests of all its tasks. A worker tests only its own.
+
+    Raises:
+        NotFoundError: there is no such service.
+        PreconditionError: this host is not part of a swarm.
+    """
+    nodes = Nodes(client)
+    service = None
+    if not nodes.limit:
+        services = client.services()
+        service = lookup(
+            "service", reference, services, lambda it: (it.id, it.spec.annotations.name)
+        )
+        if service is None:
+            raise NotFoundError(f"service {reference} not found: 'swarm service ls' lists them")
+    elif client.info().manager:
+        yield failed("cluster", nodes.limit, "run 'swarm doctor' without a service")
+    else:
+        text = "this node is a worker, so only its own tasks are tested"
+        yield warning("cluster", text, "run 'swarm doctor' on a manager")
+    facts = _collect(client, nodes, progress)
+    if service is not None:
+        yield from judge_services(replace(facts, services={service.id: service}))
+    progress("Testing the service")
+    yield from check_services(nodes, facts, service.spec.annotations.name if service else reference)
+
+
+def _examine_daemon(
+    client: Client, info: local_pb2.InfoResponse, progress: Callable[[str], None]
+) -> Iterator[Check]:
+    """Yield the checks of a daemon that answers, and of its cluster."""
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
         yield from check_cgroups()
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE and info.error:
@@ -124,8 +174,20 @@ def examine(
     if nodes.limit and not info.manager:
         text = "this node is a worker, so the other nodes are not checked"
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
+    others = [
+        node.id
+        for node in nodes.all
+        if node.id != nodes.local and node.status.state is NodeState.READY
+    ]
+    question = Question(host_checks=HostChecksQuestion())
+    other_hosts = nodes.ask(question, *others, timeout=HOST_CHECKS_TIMEOUT) if others else ()
     facts = _collect(client, nodes, progress)
-    yield from _without_repetition(_shortened(judge_cluster(facts)), host_checks)
+    yield from _shortened(judge_cluster(facts))
+    progress("Testing the services")
+    yield from check_services(nodes, facts)
+    yield from judge_other_hosts(
+        answer for answer in other_hosts if answer.node not in facts.errors
+    )
     progress("Comparing the backends with the tasks")
     yield from check_backends(client, nodes, facts)
     progress("Looking for dropped packets")

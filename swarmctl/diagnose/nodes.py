@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -20,6 +20,9 @@ TIMEOUT: Final = 15.0
 """Timeout for a node's answer, in seconds. Probing a blocked path takes seven seconds."""
 
 NOTHING: Final = Facts()
+
+_TOO_OLD: Final = "update its agent"
+"""The end of the error with which a node refuses a query that its release does not know."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +42,16 @@ class Answer:
     facts: Facts = NOTHING
     error: str = ""
     unasked: bool = False
+
+    @property
+    def is_too_old(self) -> bool:
+        """Whether the node's release does not know the query."""
+        return self.error.endswith(_TOO_OLD)
+
+    @property
+    def why_unanswered(self) -> str:
+        """The error, in the words for something that was not tested."""
+        return "an earlier release cannot take part" if self.is_too_old else self.error
 
     def connections(self, count: int) -> Sequence[ConnectionFacts | None]:
         """Return the ``count`` results of a ConnectQuestion, all None if the query failed."""
@@ -107,6 +120,11 @@ class Nodes:
             return self._ask_this_node(question, node_ids)
         request = pb.AskRequest(node_ids=node_ids, question=codec.encode(question), timeout=timeout)
         return self._read(self._client.diagnostics.Ask(request))
+
+    def ask_each(self, questions: Mapping[str, Question]) -> list[Answer]:
+        """Send each node its own query at the same time, and return the answers in that order."""
+        calls = [self.ask(question, node_id) for node_id, question in questions.items()]
+        return [answer for call in calls for answer in call]
 
     def _read(self, call: Any) -> Iterator[Answer]:
         for response in call:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -24,14 +24,23 @@ from swarm.reports.facts import (
     Question,
     Target,
 )
-from swarmctl.diagnose.check import Check, first_failure, passed
+from swarm.reports.packets import Packet, Reply
+from swarmctl.diagnose.check import Check, failed, first_failure, passed
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.paths import delivery, foreign_paths
 from swarmctl.diagnose.paths.addressing import explain
 from swarmctl.diagnose.paths.allowlists import explain_refusal, explain_unknown_source, from_outside
+from swarmctl.diagnose.paths.follow import follow
 from swarmctl.diagnose.paths.foreign import judge_unreachable
 from swarmctl.diagnose.paths.names import Located, Names, describe, judge_source, judge_target
-from swarmctl.diagnose.paths.path import Path, judge_outside, judge_path
+from swarmctl.diagnose.paths.packets import Cause, Journey, container_stop, find_ending, router_stop
+from swarmctl.diagnose.paths.path import (
+    Path,
+    judge_network,
+    judge_outside,
+    judge_path,
+    judge_tunnel,
+)
 from swarmctl.diagnose.paths.policy import judge_ingress, judge_outbound, judge_policy
 
 MAX_TASKS: Final = 16
@@ -311,8 +320,70 @@ def _follow(
         hops = tuple(judge_path(path))
         first = first or hops
         if first_failure(hops) is not None:
-            return hops
+            return _with_ending(nodes, path, hops)
     return first
+
+
+def _with_ending(nodes: Nodes, path: Path, hops: tuple[Check, ...]) -> tuple[Check, ...]:
+    """If all hops look right but the target does not answer, add where the packets end."""
+    failure = first_failure(hops)
+    ends = path.source, path.target
+    if failure is None or failure.fault != "no-answer" or any(end.endpoint.remote for end in ends):
+        return hops
+    sender, receiver = (
+        container_stop(it.node_id, it.node, it.endpoint.container_id, it.endpoint.container)
+        for it in ends
+    )
+    routers = (
+        router_stop(it.node_id, it.node, it.endpoint.network_id, it.endpoint.network) for it in ends
+    )
+    is_ping = failure.name != "process"
+    packet = Packet(
+        container_id=path.source.endpoint.container_id,
+        protocol="icmp" if is_ping else "tcp",
+        address=path.target.endpoint.addresses[0],
+        port=0 if is_ping else path.port,
+    )
+    journey = Journey(
+        packet=packet, way=(sender, *dict.fromkeys(routers), receiver), ends=(receiver,)
+    )
+    (outcome,) = follow(nodes, [journey], is_thorough=True)
+    if outcome.untested or outcome.blind_spot or outcome.answer.reply == Reply.ACCEPTED:
+        return hops
+    ending = find_ending(outcome, path.target.endpoint.listeners)
+    has_cause = ending.cause not in {Cause.IN_TRANSIT, Cause.UNKNOWN}
+    explained = (
+        replace(hop, fix=ending.fix) if hop is failure and has_cause else hop for hop in hops
+    )
+    return (*explained, failed("packets", ending.text, ending.fix, ending.fault))
+
+
+def find_cause(
+    nodes: Nodes,
+    pair: tuple[str, str],
+    ends: tuple[Located, Located] | None,
+    tunnels: Mapping[tuple[str, str], ProbeFacts],
+) -> Check | None:
+    """Return the first broken hop between two nodes, without sending a packet to a container.
+
+    Args:
+        nodes: the cluster.
+        pair: the host names of the source's and the target's node.
+        ends: the endpoints. Without them, only the tunnel is examined.
+        tunnels: the results of earlier probes, by source and target.
+    """
+    source, target = ends or (Located(node=node, endpoint=EndpointFacts()) for node in pair)
+    path = Path(
+        source=source,
+        target=target,
+        probe=tunnels.get(pair),
+        probe_back=tunnels.get((pair[1], pair[0])),
+    )
+    if ends is None:
+        return first_failure(judge_tunnel(path))
+    there = _ask_path(nodes, source, target.endpoint.addresses[0])
+    back = _ask_path(nodes, target, source.endpoint.addresses[0])
+    return first_failure(judge_network(replace(path, there=there, back=back)))
 
 
 def _with_version_first(located: Located, target: str) -> Located:

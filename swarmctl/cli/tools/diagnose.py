@@ -115,25 +115,35 @@ def connectivity(client: Client, outbound: str, form: str) -> int:
 
 
 @click.command()
+@click.argument("service", required=False)
 @option("--bundle", "Also write an archive for a bug report, without keys or tokens", type=_FILE)
 @option("--state-dir", "State directory of the daemon", type=DIRECTORY, default=STATE_DIR)
 @_FORMAT
 @click.pass_obj
-def doctor(host: str | None, bundle: Path | None, state_dir: Path, form: str) -> int:
+def doctor(
+    host: str | None, service: str | None, bundle: Path | None, state_dir: Path, form: str
+) -> int:
     """Check this host and its cluster, and suggest how to fix any problems.
 
     Run it on a manager to check all nodes. It also works while the daemon is down, and on a host
     that is not part of a swarm yet.
 
+    It tests the published ports, networks, names and outbound access of running tasks, with
+    packets that their programs never see. On a large cluster, it draws a sample. With SERVICE, it
+    tests all tasks of that service, and nothing else.
+
     The exit status is 1 if something does not work. Warnings do not count.
     """
     from swarmctl.diagnose.bundle import write_bundle
     from swarmctl.diagnose.check import first_failure
-    from swarmctl.diagnose.doctor import examine
+    from swarmctl.diagnose.doctor import examine, examine_service
     from swarmctl.diagnose.output import as_json, print_checks
 
     with ProgressLine() as progress, connect(host) as client:
-        checks = list(examine(client, state_dir, progress=progress.step))
+        if service is None:
+            checks = list(examine(client, state_dir, progress=progress.step))
+        else:
+            checks = list(examine_service(client, service, progress=progress.step))
         if bundle is not None:
             progress.step("Collecting the state of this host")
             write_bundle(bundle, client, checks, Path(socket_path(host)).parent)

@@ -29,13 +29,6 @@ MAX_COMPARED: Final = 100_000
 Above it, only this node does.
 """
 
-_TOO_OLD: Final = "update its agent"
-"""The end of the error with which a node refuses an unknown query.
-
-Compatibility with 0.7 and earlier: those nodes refuse this one. What they announce is in the tables
-of the others.
-"""
-
 
 def check_backends(
     client: Client, nodes: Nodes, facts: ClusterFacts, sleep: Callable[[float], None] = time.sleep
@@ -95,7 +88,8 @@ class _TableReader:
         return {answer.node: answer.facts.announcements for answer in successes}
 
     def _deserves_retry(self, answer: Answer) -> bool:
-        if not answer.error or answer.error.endswith(_TOO_OLD) or answer.node in self.errors:
+        # Compatibility with 0.7 and earlier: the others' tables show what those nodes announce.
+        if not answer.error or answer.is_too_old or answer.node in self.errors:
             return False
         # Other checks report the nodes that are absent, silent or stalled.
         facts = self._facts

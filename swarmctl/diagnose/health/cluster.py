@@ -34,7 +34,8 @@ from swarmctl.diagnose.health.services import all_is_well, judge_services
 from swarmctl.diagnose.health.subnets import judge_subnets
 from swarmctl.diagnose.paths.avoidance import judge_avoidance
 from swarmctl.diagnose.paths.encryption import judge_encrypted_paths
-from swarmctl.diagnose.paths.path import judge_probe
+from swarmctl.diagnose.paths.packets import UNKNOWN
+from swarmctl.diagnose.paths.path import judge_drops, judge_probe, judge_silence
 
 MAX_SKEW: Final = 2 * SECOND
 """Largest clock difference between nodes that causes no warning, in nanoseconds."""
@@ -283,11 +284,9 @@ def _judge_gossip(facts: ClusterFacts) -> Iterator[Check]:
         missing = sorted(names[address] for address in answer.gossip_missing if address in names)
         if missing:
             others = ", ".join(missing)
-            fix = f"open TCP and UDP 7946 between {name} and {others}"
+            fix = f"{UNKNOWN}. Any firewall between them has to allow TCP and UDP 7946"
             if all(frozenset((name, other)) in connected for other in missing):
-                fix = (
-                    f"TCP 7946 is open: if this persists, open UDP 7946 between {name} and {others}"
-                )
+                fix = f"{UNKNOWN}. TCP 7946 is open; any firewall also has to allow UDP 7946"
             yield failed("gossip", f"{name} receives no gossip from {others}", fix)
         elif answer.gossip_health > 2:
             yield note(
@@ -312,7 +311,7 @@ def _judge_connections(facts: ClusterFacts) -> Iterator[Check]:
                 "ports",
                 f"TCP {attempt.port} of {attempt.target} is closed for {attempt.source} "
                 f"({attempt.error})",
-                f"open it in the firewall of {attempt.target}, and in those between the two hosts",
+                f"{UNKNOWN}. The firewalls of both hosts, and any between them, have to allow it",
             )
 
 
@@ -324,18 +323,21 @@ def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
             for check in judge_probe(source, target, probe):
                 examples[source, check.fault] = replace(check, name="tunnels")
     yield from examples.values()
-    for source, rules in dict.fromkeys((source, rules) for (source, _), rules in drops.items()):
-        if rules:
-            yield failed(
-                "tunnels",
-                f"on {source}, {' and '.join(rules)} drops VXLAN packets",
-                f"on {source}, accept {_tunnel_port(facts)} from the other nodes in a rule above "
-                "the one that drops it",
-            )
+    explained = {}  # One for each node and its rules.
     lost = set()
     for (source, target), rules in drops.items():
-        if not rules and not drops.get((target, source)):
+        there, back = facts.probes[source, target], facts.probes.get((target, source))
+        if rules:
+            explained[source, rules] = judge_drops(source, target, there)
+        elif drops.get((target, source)):
+            continue
+        elif back is not None and any(it.rejected_senders and not it.heard for it in (there, back)):
+            first, second = sorted((source, target))
+            probes = facts.probes[first, second], facts.probes[second, first]
+            explained[first, (second,)] = judge_silence(first, second, *probes)
+        else:
             lost.add(frozenset((source, target)))
+    yield from (replace(check, name="tunnels") for check in explained.values())
     while lost:
         # Report the node with the most broken tunnels first, because it is the likely cause.
         counts = Counter(sorted(chain.from_iterable(lost)))
@@ -346,7 +348,8 @@ def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
         yield failed(
             "tunnels",
             f"VXLAN packets between {node} and {others} get lost",
-            f"open {_tunnel_port(facts)} between {node} and {others}, in both directions",
+            f"{UNKNOWN}. Any firewall between {node} and {others} has to allow"
+            f" {_tunnel_port(facts)}, in both directions",
         )
 
 

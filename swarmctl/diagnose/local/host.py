@@ -53,6 +53,11 @@ def check_host(
         yield from _check_kernel()
     else:
         yield unknown("kernel", "only root can test what the kernel supports")
+    yield from check_configuration(state_dir, daemon_runs=daemon_runs, vxlan_port=vxlan_port)
+
+
+def check_configuration(state_dir: Path, *, daemon_runs: bool, vxlan_port: int) -> Iterator[Check]:
+    """Run all checks of this host but that of the kernel's features, which a daemon does itself."""
     if not ipv6.kernel_has_ipv6():
         text = f"{ipv6.DISABLED}, so it cannot run containers on networks with IPv6"
         yield note("features", text, f"if you need such networks, {ipv6.REMEDY}")

@@ -5,20 +5,18 @@ The first failure is the likely cause. Later failures may only be its consequenc
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from swarm.reports.facts import ConnectionFacts, ListenerFacts, PathFacts, PolicyFacts, ProbeFacts
+from swarm.reports.facts import ConnectionFacts, PathFacts, PolicyFacts, ProbeFacts
 from swarm.util.ip import MAX_CONTROL_PACKET
 from swarmctl.diagnose.check import Check, Status, data_path_port, failed, passed, unknown, warning
 from swarmctl.diagnose.paths.avoidance import judge_avoidance
 from swarmctl.diagnose.paths.encryption import judge_encrypted_path
 from swarmctl.diagnose.paths.names import Located, Names
+from swarmctl.diagnose.paths.packets import OWN_TABLES, UNKNOWN, listed_ports
 from swarmctl.diagnose.paths.policy import judge_policy
-
-OWN_TABLES: Final = "overswarm-"
-"""Name prefix of the agent's nftables tables."""
 
 _PARTS: Final = {
     "interface": {"interface"},
@@ -71,6 +69,21 @@ class Path:
 
 def judge_path(path: Path) -> Iterator[Check]:
     """Yield a check for each hop."""
+    yield from judge_network(path)
+    if path.policy is not None:
+        verdict = judge_policy(path.policy, path.source.endpoint.network, path.port)
+        yield verdict
+        if verdict.status is Status.FAILED:
+            return
+    if path.policy is None or path.policy.ping:
+        yield _judge_container(path)
+    if path.virtual is not None:
+        yield _judge_virtual_address(path, path.virtual)
+    yield _judge_process(path)
+
+
+def judge_network(path: Path) -> Iterator[Check]:
+    """Yield a check for each hop before the target: interfaces, routers and the tunnel."""
     source = path.source
     target = path.target
     remote = source.node != target.node
@@ -86,7 +99,7 @@ def judge_path(path: Path) -> Iterator[Check]:
         yield from _judge_agent(path, target.node)
         if path.probe is not None:
             yield from judge_avoidance({path.ends: path.probe})
-        yield from _judge_tunnel(path)
+        yield from judge_tunnel(path)
     if path.back is not None:
         for hop in _judge_node(target, source, path.back, path.there, remote=remote):
             if hop.fault == "keys" and not has_keys:
@@ -96,16 +109,6 @@ def judge_path(path: Path) -> Iterator[Check]:
                 yield replace(hop, name=hop_name)
     if remote and any(facts and facts.encrypted for facts in (path.there, path.back)):
         yield from _judge_encrypted_tunnel(path)
-    if path.policy is not None:
-        verdict = judge_policy(path.policy, source.endpoint.network, path.port)
-        yield verdict
-        if verdict.status is Status.FAILED:
-            return
-    if path.policy is None or path.policy.ping:
-        yield _judge_container(path)
-    if path.virtual is not None:
-        yield _judge_virtual_address(path, path.virtual)
-    yield _judge_process(path)
 
 
 def _judge_agent(path: Path, node: str) -> Iterator[Check]:
@@ -210,7 +213,7 @@ def _judge_encryption(node: str, peer: str, facts: PathFacts, other: PathFacts |
 # Between the nodes
 
 
-def _judge_tunnel(path: Path) -> Iterator[Check]:
+def judge_tunnel(path: Path) -> Iterator[Check]:
     """Check that packets of all sizes pass through the tunnel between the two nodes."""
     there = path.probe
     back = path.probe_back
@@ -224,7 +227,7 @@ def _judge_tunnel(path: Path) -> Iterator[Check]:
             yield unknown("underlay", f"not tested: neither {source} nor {target} has probed it")
         return
     if not there.answered or not back.answered:
-        yield _judge_silence(path, there, back)
+        yield judge_silence(source, target, there, back)
         return
     problems = [*judge_probe(source, target, there), *judge_probe(target, source, back)]
     size = min(there.mtu, back.mtu)
@@ -251,7 +254,7 @@ def _judge_from_one_side(path: Path, node: str, peer: str, probe: ProbeFacts) ->
             passed("underlay", f"{peer} answers packets of up to {probe.mtu} bytes from {node}")
         ]
     elif probe.drops:
-        yield _judge_drops(node, peer, probe)
+        yield judge_drops(node, peer, probe)
     elif path.ping is not None and not path.ping.error:
         yield passed("underlay", f"container traffic passes between {node} and {peer}")
     elif path.ping is None or peer in path.engines or peer in path.errors:
@@ -300,8 +303,9 @@ def judge_probe(node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
         )
 
 
-def _judge_drops(node: str, peer: str, probe: ProbeFacts) -> Check:
-    if any(OWN_TABLES in drop for drop in probe.drops):
+def judge_drops(node: str, peer: str, probe: ProbeFacts) -> Check:
+    """Report the rules of ``node`` that drop its tunnel packets from or to ``peer``."""
+    if any(f"{OWN_TABLES}-" in drop for drop in probe.drops):
         return failed(
             "underlay",
             f"{node} accepts packets from members only, and does not know that {peer} is one",
@@ -317,13 +321,15 @@ def _judge_drops(node: str, peer: str, probe: ProbeFacts) -> Check:
     )
 
 
-def _judge_silence(path: Path, there: ProbeFacts, back: ProbeFacts) -> Check:
+def judge_silence(sender: str, receiver: str, there: ProbeFacts, back: ProbeFacts) -> Check:
     """Explain unanswered probes, based on which nodes received or dropped them."""
-    sender, receiver = path.ends
     if there.drops:
-        return _judge_drops(sender, receiver, there)
+        return judge_drops(sender, receiver, there)
     if back.drops:
-        return _judge_drops(receiver, sender, back)
+        return judge_drops(receiver, sender, back)
+    for node, peer, probe in ((receiver, sender, back), (sender, receiver, there)):
+        if probe.rejected_senders and not probe.heard:
+            return _judge_rejection(node, peer, probe)
     if there.heard and back.heard:
         return failed(
             "underlay",
@@ -339,8 +345,20 @@ def _judge_silence(path: Path, there: ProbeFacts, back: ProbeFacts) -> Check:
     return failed(
         "underlay",
         f"VXLAN packets from {sender} do not arrive at {receiver}{also}",
-        f"allow {data_path_port(there.port, back.port)} {direction} in the firewall or security "
-        "group between them",
+        f"{UNKNOWN}. Any firewall or security group between them has to allow"
+        f" {data_path_port(there.port, back.port)} {direction}",
+        "blocked",
+    )
+
+
+def _judge_rejection(node: str, peer: str, probe: ProbeFacts) -> Check:
+    senders = ", ".join(probe.rejected_senders)
+    return failed(
+        "underlay",
+        f"{node} gets no VXLAN packets from {peer} at {probe.vtep}, and rejects those from"
+        f" {senders}, which is no member's address",
+        f"if {peer} sends from there, give both nodes data path addresses on the same side of the"
+        " NAT, with --data-path-addr",
         "blocked",
     )
 
@@ -429,7 +447,7 @@ def _judge_process(path: Path) -> Check:
     if path.target.endpoint.remote:
         return unknown("process", f"{name}: its node cannot be queried")
     if not port and listeners:
-        return passed("process", f"{name} listens on {_ports(listeners)}")
+        return passed("process", f"{name} listens on {listed_ports(listeners)}")
     on_port = [sock for sock in listeners if sock.port == port and sock.protocol == "tcp"]
     if not on_port:
         port_text = f"TCP port {port}" if port else "any port"
@@ -437,7 +455,7 @@ def _judge_process(path: Path) -> Check:
         return Check(
             name="process",
             status=Status.FAILED if port else Status.WARNING,
-            text=f"{text}, only on {_ports(listeners)}" if listeners else text,
+            text=f"{text}, only on {listed_ports(listeners)}" if listeners else text,
             fault="not-listening",
             fix=f"start the server: the container's log on {path.target.node} "
             "may show why it is not running",
@@ -461,11 +479,6 @@ def _judge_process(path: Path) -> Check:
 
 def _name(path: Path) -> str:
     return path.target.endpoint.container or path.target.endpoint.addresses[0]
-
-
-def _ports(listeners: Sequence[ListenerFacts]) -> str:
-    ports = sorted({(sock.port, sock.protocol) for sock in listeners})
-    return ", ".join(f"{port}/{protocol}" for port, protocol in ports[:10])
 
 
 def judge_outside(names: Names, tried: ConnectionFacts) -> Check:

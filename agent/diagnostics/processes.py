@@ -1,0 +1,99 @@
+"""Finds the processes in containers' network namespaces, and reads their state. All calls block."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import stat
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from agent.dns.resolvconf import parse_name_servers
+from agent.linux.init_process import CONTAINER_ID
+
+_SOCKET: Final = re.compile(r"socket:\[(\d+)\]")
+_MAX_RESOLV_CONF: Final = 1 << 16
+
+
+class Processes:
+    """A snapshot of the host's processes, by network namespace."""
+
+    def __init__(self) -> None:
+        self._by_namespace: dict[int, list[int]] = defaultdict(list)
+        # A full host has thousands of processes, for which pathlib takes longer than the kernel.
+        for name in filter(str.isdecimal, os.listdir("/proc")):  # noqa: PTH208
+            with contextlib.suppress(OSError):
+                self._by_namespace[os.stat(f"/proc/{name}/ns/net").st_ino].append(int(name))  # noqa: PTH116
+
+    def inside(self, netns: str) -> list[int]:
+        """Return the IDs of the processes in a namespace, lowest first."""
+        try:
+            return sorted(self._by_namespace.get(Path(netns).stat().st_ino, ()))
+        except OSError:
+            return []
+
+    def namespaces_of(self, container_ids: Collection[str]) -> dict[str, str]:
+        """Return paths to the namespaces of those containers that have one of their own."""
+        host = Path("/proc/thread-self/ns/net").stat().st_ino
+        paths = {}
+        for namespace, pids in self._by_namespace.items():
+            if namespace == host:
+                continue
+            for pid in pids:
+                with contextlib.suppress(OSError):
+                    ids = CONTAINER_ID.findall(Path(f"/proc/{pid}/cgroup").read_text())
+                    if ids and ids[-1] in container_ids:
+                        paths[ids[-1]] = f"/proc/{pid}/ns/net"
+                    break
+        return paths
+
+
+def socket_owners(pids: Iterable[int]) -> Iterator[tuple[str, str]]:
+    """Yield the inode of each socket that one of the processes has, and that process's name."""
+    for pid in pids:
+        process = Path(f"/proc/{pid}")
+        with contextlib.suppress(OSError):  # The process has exited.
+            name = (process / "comm").read_text(errors="replace").strip()
+            for descriptor in (process / "fd").iterdir():
+                if match := _SOCKET.fullmatch(str(descriptor.readlink())):
+                    yield match[1], name
+
+
+def stopped_servers(pids: Sequence[int], inodes: Collection[str]) -> tuple[str, ...]:
+    """Return the names of the stopped processes with listening sockets that no other one has."""
+    stopped = set(filter(_is_stopped, pids))
+    if not stopped:
+        return ()
+    served = dict(socket_owners(set(pids) - stopped))
+    unserved = set(inodes) - served.keys()
+    return tuple(sorted({name for inode, name in socket_owners(stopped) if inode in unserved}))
+
+
+def _is_stopped(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"T")
+    except OSError:
+        return False
+
+
+def name_servers_of(pid: int) -> tuple[str, ...] | None:
+    """Return the name servers in a process's resolv.conf, or None if that is no readable file.
+
+    The container controls the path, so it may lead to a FIFO or a device.
+    """
+    try:
+        handle = os.open(f"/proc/{pid}/root/etc/resolv.conf", os.O_PATH | os.O_NOFOLLOW)
+    except OSError:
+        return None
+    try:
+        if not stat.S_ISREG(os.fstat(handle).st_mode):
+            return None
+        with Path(f"/proc/self/fd/{handle}").open("rb") as file:
+            return parse_name_servers(file.read(_MAX_RESOLV_CONF))
+    except OSError:
+        return None
+    finally:
+        os.close(handle)

@@ -1,0 +1,104 @@
+"""Reads a task's sockets, addresses, routes and name servers, for a survey. All calls block."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
+
+from agent.diagnostics import listeners
+from agent.diagnostics.processes import Processes, name_servers_of, stopped_servers
+from agent.dns.redirect import ADDRESS as NAME_SERVER
+from agent.linux.rtnetlink import RouteSocket
+from swarm.errors import SwarmError
+from swarm.linux.netns import in_netns
+from swarm.reports.facts import TaskEndpointFacts, TaskFacts, WayOut
+from swarm.reports.packets import NOWHERE
+from swarm.util.ip import IPAddress
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Interior:
+    """What is known about a task, and how to learn more.
+
+    Attributes:
+        netns: the path of its network namespace. Empty if it is not known, or the host's.
+        bridged: the IDs of its endpoints on bridged networks.
+    """
+
+    facts: TaskFacts
+    netns: str
+    bridged: frozenset[str]
+
+
+def look_inside(interior: Interior, processes: Processes, other_node: IPAddress | None) -> Interior:
+    """Add what a task's namespace shows. ``other_node`` is a destination outside this host."""
+    task = interior.facts
+    if not interior.netns and not task.is_on_host:
+        return replace(interior, facts=replace(task, error="its network namespace was not found"))
+    host_has_way_out = _has_default_route()
+    try:
+        entered = contextlib.nullcontext() if task.is_on_host else in_netns(interior.netns)
+        with entered, RouteSocket() as netlink:
+            listening = listeners.own_listeners()
+            present = {str(address.ip) for _, address in netlink.addresses()}
+            if task.way_out == WayOut.OPEN:
+                task = _with_way_out(task, netlink, other_node, host_has_way_out=host_has_way_out)
+    except (SwarmError, OSError) as error:
+        return replace(interior, facts=replace(task, error=str(error)))
+    targets = {(port.protocol, port.target) for port in task.ports}
+    published = [sock for sock in listening if (sock.protocol, sock.port) in targets]
+    others = [sock for sock in listening if (sock.protocol, sock.port) not in targets]
+    pids = [] if task.is_on_host else processes.inside(interior.netns)
+    servers = name_servers_of(pids[0]) if pids and task.endpoints else None
+    task = replace(
+        task,
+        endpoints=tuple(_with_present(it, present, interior.bridged) for it in task.endpoints),
+        listeners=listeners.describe(published if task.is_on_host else published + others, {}),
+        stopped_servers=stopped_servers(pids, {sock.inode for sock in listening}),
+        has_own_resolver=servers is not None and NAME_SERVER not in servers,
+        name_servers=tuple(server[:50] for server in servers or ()),
+    )
+    return replace(interior, facts=task)
+
+
+def _has_default_route() -> bool:
+    with RouteSocket() as netlink:
+        return netlink.route_to(ip_address(NOWHERE)) is not None
+
+
+def _with_way_out(
+    task: TaskFacts, netlink: RouteSocket, other_node: IPAddress | None, *, host_has_way_out: bool
+) -> TaskFacts:
+    """Choose a destination that the task reaches through its host, or record why there is none."""
+    overlay_interfaces = {it.endpoint.interface for it in task.endpoints}
+
+    def leads_to_host(address: IPAddress) -> bool:
+        route = netlink.route_to(address)
+        links = netlink.links([route.ifindex]) if route else []
+        return any(link.kind == "veth" and link.name not in overlay_interfaces for link in links)
+
+    nowhere = ip_address(NOWHERE)
+    if netlink.route_to(nowhere) is None:
+        return replace(task, way_out=WayOut.NO_ROUTE)
+    if other_node is not None and leads_to_host(other_node):
+        return replace(task, outside_address=str(other_node))
+    if not leads_to_host(nowhere):
+        return replace(task, way_out=WayOut.OWN_ROUTE)
+    if not host_has_way_out:
+        return replace(task, way_out=WayOut.HOST_HAS_NONE)
+    return replace(task, outside_address=NOWHERE)
+
+
+def _with_present(
+    facts: TaskEndpointFacts, present: Collection[str], bridged: Collection[str]
+) -> TaskEndpointFacts:
+    """Leave out the addresses that a container has removed, where it is free to do so.
+
+    It may turn IPv6 off, and it owns its interface on a bridged network.
+    """
+    endpoint = facts.endpoint
+    is_kept = endpoint.endpoint_id not in bridged
+    addresses = (it for it in endpoint.addresses if it in present or (is_kept and ":" not in it))
+    return replace(facts, endpoint=replace(endpoint, addresses=tuple(addresses)))

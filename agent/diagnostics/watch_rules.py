@@ -1,0 +1,112 @@
+"""Builds the temporary nftables table that follows test packets. This module does no I/O.
+
+The table has a base chain for each :class:`~swarm.reports.packets.Station`, before or after all
+other chains of a hook. The first ones have the kernel trace the packets, so each reports them.
+
+It also keeps the packets harmless. It accepts nothing that another table would drop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from agent.dataplane.names import MESH_PEER, TEST_PACKET_MARK
+from agent.diagnostics.packet_format import match_packet, match_run
+from agent.diagnostics.packet_sender import validate
+from swarm.contract import MESH_DEVICE
+from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.reports.packets import Station, WatchedNamespace
+from swarm.util.ip import IPAddress
+
+_FIRST: Final = -1000
+_LAST: Final = 2**31 - 2  # Only the confirmation of conntrack entries follows.
+
+_HOOKS: Final = {
+    Station.ARRIVED: ("prerouting", _FIRST),
+    Station.ROUTING: ("prerouting", _LAST),
+    Station.INPUT: ("input", _FIRST),
+    Station.DELIVERED: ("input", _LAST),
+    Station.FORWARD: ("forward", _FIRST),
+    Station.FORWARDED: ("forward", _LAST),
+    Station.SENT: ("output", _FIRST),
+    Station.LEAVING: ("postrouting", _FIRST),
+    Station.LEFT: ("postrouting", _LAST),
+}
+
+
+def commands(
+    table: str,
+    run: int,
+    watched: WatchedNamespace,
+    *,
+    is_ingress: bool = False,
+    guarded: Collection[IPAddress] = (),
+) -> list[str]:
+    """Return the commands that create a namespace's table.
+
+    Args:
+        table: its family and name.
+        run: the high bits of the packets' tokens.
+        watched: the namespace, and what happens to single packets in it.
+        is_ingress: whether it is the router of the ingress network.
+        guarded: the addresses of the watched containers on this node.
+    """
+    chains = {
+        str(station): f"filter hook {hook} priority {priority}"
+        for station, (hook, priority) in _HOOKS.items()
+    }
+    rules = list(_common_rules(run, watched))
+    if watched.namespace.container_id:
+        rules += _container_rules(run)
+    elif watched.namespace.is_host:
+        rules += _host_rules(run, guarded)
+    elif is_ingress:
+        chains["steer"] = "nat hook prerouting priority -102"  # before the load balancer
+        rules += _steering_rules(watched)
+    else:
+        chains["mark-tests"] = "filter hook forward priority 4"  # around the policy
+        chains["unmark-tests"] = "filter hook forward priority 6"
+        rules += (f"mark-tests {it} meta mark set {TEST_PACKET_MARK:#x}" for it in match_run(run))
+        rules.append(f"unmark-tests meta mark {TEST_PACKET_MARK:#x} meta mark set 0")
+    return [
+        f"add table {table}",
+        *(f"add chain {table} {name} {{ type {hook}; }}" for name, hook in chains.items()),
+        *(f"add rule {table} {rule}" for rule in rules),
+    ]
+
+
+def _common_rules(run: int, watched: WatchedNamespace) -> Iterator[str]:
+    for match in match_run(run):
+        yield f"{Station.ARRIVED} {match} meta nftrace set 1"
+        yield f"{Station.SENT} {match} meta nftrace set 1"
+    yield f"{Station.DELIVERED} {match_run(run).udp} drop"
+    for token in watched.held:
+        yield from (f"{Station.LEFT} {match} drop" for match in match_packet(token).requests)
+
+
+def _container_rules(run: int) -> Iterator[str]:
+    """Yield the rules that keep a container from passing the packets on to other machines.
+
+    The reset takes the way that the other machine's answer would take.
+    """
+    matches = match_run(run)
+    yield f"{Station.FORWARDED} {matches.tcp} reject with tcp reset"
+    yield f"{Station.FORWARDED} {matches.udp} drop"
+    yield f"{Station.FORWARDED} {matches.icmp} drop"
+
+
+def _host_rules(run: int, guarded: Collection[IPAddress]) -> Iterator[str]:
+    """Yield the rule that stops UDP packets whose port leads to something that is not watched."""
+    stray = f'{match_run(run).udp} ct status dnat oifname != {{ "lo", "{MESH_DEVICE}" }}'
+    if addresses := sorted(str(address) for address in guarded if address.version == 4):
+        stray += f" ip daddr != {{ {', '.join(addresses)} }}"
+    yield f"{Station.LEFT} {stray} drop"
+
+
+def _steering_rules(watched: WatchedNamespace) -> Iterator[str]:
+    from_host = f'iifname "{MESH_PEER}" ip daddr {MESH_ADDRESSES[4]}'
+    for packet in watched.steered:
+        matches = match_packet(packet.token)
+        match = matches.udp if packet.protocol == "udp" else matches.tcp
+        yield f"steer {from_host} {match} dnat ip to {validate(packet)}:{packet.port}"

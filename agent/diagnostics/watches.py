@@ -1,0 +1,308 @@
+"""Follows the doctor's test packets through this node's network namespaces."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import socket
+import threading
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from agent.dataplane.drivers import nftrace
+from agent.dataplane.names import WATCH_TABLES
+from agent.diagnostics import packet_format, watch_rules
+from agent.diagnostics.packet_format import Identity
+from agent.linux import sysctl
+from agent.linux.rtnetlink import RTN_LOCAL, RouteSocket
+from agent.nft.table import delete_commands
+from swarm.errors import ExhaustedError, HostError, NotFoundError, SwarmError
+from swarm.linux.netns import in_netns, open_netns, own_netns
+from swarm.linux.nftables import Nftables
+from swarm.linux.userns import set_buffer
+from swarm.reports.packets import (
+    Namespace,
+    RoutingFault,
+    Sighting,
+    Station,
+    UnwatchedNamespace,
+    WatchedNamespace,
+    WatchFacts,
+    WatchQuestion,
+)
+from swarm.util.ip import IPAddress
+
+MAX_WATCHES: Final = len(WATCH_TABLES)
+"""Maximum number of runs that a node follows at the same time."""
+
+LEASE: Final = 60.0
+"""Seconds after which a watch ends if its client has gone away."""
+
+_BUFFER: Final = 16 << 20
+"""Bytes of trace events that the kernel keeps for one namespace."""
+_STATIONS: Final = {str(station): order for order, station in enumerate(Station)}
+_SELECTS_CLIENTS: Final = re.compile(r"saddr|\bset\b|limit|recent|geoip")
+"""Matches the text of the rules whose verdict can depend on who the client is."""
+
+
+@dataclass(slots=True)
+class _Progress:
+    """The events of one packet in one namespace.
+
+    Attributes:
+        first, furthest: those of the stations that it has passed first and last.
+        drop: that of the rule which has dropped it after the furthest station.
+    """
+
+    first: nftrace.Event
+    furthest: nftrace.Event
+    drop: nftrace.Event | None = None
+
+
+class _Observer:
+    """Follows a run's packets in one namespace. Its methods block.
+
+    An empty ``path`` stands for the host's namespace.
+    """
+
+    def __init__(self, namespace: Namespace, path: str, run: int, table: str) -> None:
+        self.namespace = namespace
+        self.is_complete = True
+        self._run = run
+        self._table = table
+        self._progress: dict[Identity, _Progress] = {}
+        self._rules: dict[tuple[str, str, int | None], tuple[str, bool]] = {}
+        with contextlib.ExitStack() as stack:
+            self._netns = open_netns(path) if path else own_netns()
+            stack.callback(os.close, self._netns)
+            with in_netns(self._netns):
+                self._nft = stack.enter_context(Nftables())
+                self._routes = stack.enter_context(RouteSocket())
+                self._events = stack.enter_context(nftrace.listen())
+            set_buffer(self._events, socket.SO_RCVBUF, _BUFFER)
+            self._resources = stack.pop_all()
+
+    def addresses(self) -> list[IPAddress]:
+        return [address.ip for _, address in self._routes.addresses()]
+
+    def start(self, commands: list[str]) -> None:
+        # A daemon that was killed during a run has left its table.
+        self._nft.run("\n".join((*delete_commands(f"inet {self._table}"), *commands)))
+
+    def close(self) -> None:
+        with self._resources, contextlib.suppress(HostError):
+            self._nft.run("\n".join(delete_commands(f"inet {self._table}")))
+
+    def read(self) -> list[Sighting]:
+        """Return how far each packet has got by now."""
+        events, is_complete = nftrace.read(self._events)
+        self.is_complete &= is_complete
+        for event in events:
+            identity = packet_format.identify(event.packet.protocol, event.packet.transport)
+            if identity is not None and packet_format.run_of(identity.token) == self._run:
+                self._note(identity, event)
+        return [self._sighting(*item) for item in self._progress.items()]
+
+    def _note(self, identity: Identity, event: nftrace.Event) -> None:
+        is_station = event.table == self._table and event.chain in _STATIONS
+        progress = self._progress.get(identity)
+        if progress is None:
+            if is_station:
+                self._progress[identity] = _Progress(event, event)
+        elif not is_station:
+            if event.is_drop:
+                progress.drop = event
+        elif _STATIONS[event.chain] >= _STATIONS[progress.furthest.chain]:
+            progress.furthest = event
+            progress.drop = None
+
+    def _sighting(self, identity: Identity, progress: _Progress) -> Sighting:
+        packet = progress.furthest.packet
+        station = Station(progress.furthest.chain)
+        has_ports = packet.protocol in {packet_format.TCP, packet_format.UDP}
+        sighting = Sighting(
+            token=identity.token,
+            is_reply=identity.is_reply,
+            namespace=self.namespace,
+            station=station,
+            arrived_on=self._interface(progress.first.packet.arrival),
+            leaving_on=self._interface(packet.departure),
+            source=str(packet.source),
+            destination=str(packet.destination),
+            port=int.from_bytes(packet.transport[2:4]) if has_ports else 0,
+            is_translated=packet.source != progress.first.packet.source,
+            is_held=progress.furthest.is_drop,
+        )
+        if progress.drop is not None:
+            rule, may_select = self._describe(progress.drop)
+            table = progress.drop.table
+            return replace(sighting, drop=rule, drop_table=table, drop_may_select=may_select)
+        if station is Station.ROUTING:
+            return replace(sighting, routing_fault=self._routing_fault(packet))
+        if station is Station.DELIVERED:
+            route = self._routes.route_to(packet.source, source=packet.destination)
+            return replace(sighting, reply_on=self._interface(route.ifindex if route else 0))
+        return sighting
+
+    def _interface(self, index: int) -> str:
+        return next((link.name for link in self._routes.links([index])), "")
+
+    def _describe(self, drop: nftrace.Event) -> tuple[str, bool]:
+        """Return a rule's description, and whether its table may admit other clients."""
+        table = f"{drop.family} {drop.table}"
+        key = table, drop.chain, drop.handle
+        if key not in self._rules:
+            may_select = True
+            with contextlib.suppress(HostError):  # The library cannot list every table.
+                may_select = bool(_SELECTS_CLIENTS.search(self._nft.script(table)))
+            self._rules[key] = nftrace.describe(self._nft, drop), may_select
+        return self._rules[key]
+
+    def _routing_fault(self, packet: nftrace.TracedPacket) -> str:
+        """Ask the kernel why it does not route a packet. The result is empty if it does."""
+        source, destination = packet.source, packet.destination
+        interface = self._interface(packet.arrival)
+        with in_netns(self._netns):
+            # IPv6 has one switch for all interfaces.
+            switch = f"ipv4/conf/{interface}" if source.version == 4 else "ipv6/conf/all"
+            forwards = sysctl.read(f"net/{switch}/forwarding") != "0"
+            modes = {sysctl.read(f"net/ipv4/conf/{name}/rp_filter") for name in ("all", interface)}
+        own = self._routes.route_to(destination)
+        if not forwards and (own is None or own.kind != RTN_LOCAL):
+            return RoutingFault.FORWARDING_OFF
+        route = self._routes.route_to(
+            destination, source=source, arrival=packet.arrival, mark=packet.mark
+        )
+        if route is not None:
+            return ""
+        if source.version == 4 and modes & {"1", "2"}:
+            back = self._routes.route_to(source)
+            if back is None or ("2" not in modes and back.ifindex != packet.arrival):
+                return RoutingFault.REVERSE_PATH
+        return RoutingFault.NO_ROUTE
+
+
+class _Watch:
+    """Follows one run's packets in several namespaces. Its methods block."""
+
+    def __init__(self, run: int, table: str) -> None:
+        self.table = table
+        self._run = run
+        self._lock = threading.Lock()
+        self._is_closed = False
+        self._observers: dict[Namespace, _Observer] = {}
+        self._unwatched: dict[Namespace, str] = {}
+
+    def start(
+        self, wanted: Iterable[WatchedNamespace], paths: Mapping[Namespace, str], ingress_id: str
+    ) -> WatchFacts:
+        guarded: list[IPAddress] = []
+        with self._lock:
+            # The host comes last, because its rules name the watched containers.
+            for watched in sorted(wanted, key=lambda watched: watched.namespace.is_host):
+                if self._is_closed or watched.namespace in self._observers:
+                    continue
+                try:
+                    observer = self._start(watched, paths, ingress_id, guarded)
+                    if watched.namespace.container_id:
+                        guarded += observer.addresses()
+                except (SwarmError, OSError) as error:
+                    self._unwatched[watched.namespace] = str(error)
+            return self._facts(())
+
+    def _start(
+        self,
+        watched: WatchedNamespace,
+        paths: Mapping[Namespace, str],
+        ingress_id: str,
+        guarded: Collection[IPAddress],
+    ) -> _Observer:
+        namespace = watched.namespace
+        if namespace not in paths:
+            raise NotFoundError("the container or network is no longer on this node")
+        commands = watch_rules.commands(
+            f"inet {self.table}",
+            self._run,
+            watched,
+            is_ingress=namespace.network_id == ingress_id,
+            guarded=guarded,
+        )
+        observer = _Observer(namespace, paths[namespace], self._run, self.table)
+        self._observers[namespace] = observer
+        observer.start(commands)
+        return observer
+
+    def read(self) -> WatchFacts:
+        sightings = []
+        with self._lock:
+            for namespace, observer in self._observers.items():
+                sightings += observer.read()
+                if not observer.is_complete:
+                    self._unwatched[namespace] = "the kernel has discarded trace events"
+            return self._facts(sightings)
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            while self._observers:
+                _, observer = self._observers.popitem()
+                observer.close()
+
+    def _facts(self, sightings: Iterable[Sighting]) -> WatchFacts:
+        unwatched = (
+            UnwatchedNamespace(namespace=namespace, error=error)
+            for namespace, error in self._unwatched.items()
+        )
+        return WatchFacts(sightings=tuple(sightings), unwatched=tuple(unwatched))
+
+
+class Watches:
+    """The runs that this node is following. Nothing remains of one after it has stopped."""
+
+    def __init__(self) -> None:
+        self._watches: dict[int, tuple[_Watch, asyncio.TimerHandle]] = {}
+        self._free = list(WATCH_TABLES)
+
+    async def start(
+        self, question: WatchQuestion, paths: Mapping[Namespace, str], ingress_id: str
+    ) -> WatchFacts:
+        """Begin to follow a run. ``paths`` has the namespaces that exist; the host's is empty.
+
+        Raises:
+            ExhaustedError: too many other runs are being followed.
+        """
+        self.stop(question.run)
+        if not self._free:
+            raise ExhaustedError(f"{MAX_WATCHES} other commands are testing it")
+        watch = _Watch(question.run, self._free.pop(0))
+        expiry = asyncio.get_running_loop().call_later(LEASE, self.stop, question.run)
+        self._watches[question.run] = watch, expiry
+        return await asyncio.to_thread(watch.start, question.namespaces, paths, ingress_id)
+
+    async def read(self, run: int) -> WatchFacts:
+        """Return what has been seen of a run, or raise NotFoundError if it is not followed."""
+        if run not in self._watches:
+            raise NotFoundError("the test has taken too long, or its daemon has restarted")
+        watch, _ = self._watches[run]
+        return await asyncio.to_thread(watch.read)
+
+    def stop(self, run: int) -> asyncio.Future[None] | None:
+        """Begin to remove a run's tables. Return a future for the end, if it has any."""
+        if run not in self._watches:
+            return None
+        watch, expiry = self._watches.pop(run)
+        expiry.cancel()
+
+        def release(_: object) -> None:
+            self._free = sorted((*self._free, watch.table))
+
+        closed = asyncio.get_running_loop().run_in_executor(None, watch.close)
+        closed.add_done_callback(release)
+        return closed
+
+    def stop_all(self) -> None:
+        for run in tuple(self._watches):
+            self.stop(run)

@@ -1,0 +1,180 @@
+"""Has the nodes send test packets and follow them, for ``swarm trace`` and the doctor.
+
+The nodes first watch the namespaces on the way, then send, and finally report what they have seen.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from swarm.errors import SwarmError
+from swarm.reports.facts import Question
+from swarm.reports.packets import (
+    MAX_PACKETS,
+    TOKEN_BITS,
+    Namespace,
+    Packet,
+    ReplyFacts,
+    SendQuestion,
+    Sighting,
+    WatchedNamespace,
+    WatchQuestion,
+    WatchStep,
+)
+from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.paths.packets import Journey, Outcome, Seen, Stop
+
+ANSWER_SECONDS: Final = 1.5
+"""How long a sender waits for the answer to a test packet."""
+
+PAUSES: Final = (0.05, 0.25, 1.0, 2.0)
+"""Seconds before each further look for a UDP packet that is under way.
+
+They outlast a neighbour lookup, so that no delayed packet arrives after the watch has ended.
+"""
+
+_NOT_WATCHED: Final = "the way was not watched"
+
+_Key = tuple[str, Namespace]
+
+
+def follow(nodes: Nodes, journeys: Sequence[Journey], *, is_thorough: bool) -> list[Outcome]:
+    """Send the packets, and return the outcomes in their order.
+
+    Unless ``is_thorough``, only the stops that a packet requires are watched. That is quicker, but
+    does not show where a packet ends.
+    """
+    outcomes = []
+    for start in range(0, len(journeys), MAX_PACKETS):
+        run = _Run(nodes, journeys[start : start + MAX_PACKETS], is_thorough=is_thorough)
+        outcomes += run.outcomes()
+    return outcomes
+
+
+class _Run:
+    """Packets that are sent at the same time."""
+
+    def __init__(self, nodes: Nodes, journeys: Sequence[Journey], *, is_thorough: bool) -> None:
+        self._nodes = nodes
+        self._is_thorough = is_thorough
+        # The highest numbers are left out, because TCP acknowledges the next one.
+        self._number = (1 + secrets.randbelow((1 << 32 - TOKEN_BITS) - 2)) << TOKEN_BITS
+        self._journeys = {self._number + 2 * index: it for index, it in enumerate(journeys)}
+        self._wanted = self._namespaces_to_watch()
+        self._unwatched: dict[_Key, str] = {}
+        self._sightings: dict[tuple[_Key, int, bool], Sighting] = {}
+        self._replies: dict[int, ReplyFacts] = {}
+        self._unsent: dict[int, str] = {}
+
+    def outcomes(self) -> list[Outcome]:
+        try:
+            self._watch(WatchStep.START)
+            self._send()
+            self._watch(WatchStep.READ)
+            for pause in PAUSES:
+                if not any(map(self._is_under_way, self._journeys)):
+                    break
+                time.sleep(pause)
+                self._watch(WatchStep.READ)
+        finally:
+            with contextlib.suppress(SwarmError):  # A watch also ends by itself.
+                self._watch(WatchStep.STOP)
+        return [self._outcome(token) for token in self._journeys]
+
+    def _namespaces_to_watch(self) -> dict[str, dict[Namespace, WatchedNamespace]]:
+        wanted: dict[str, dict[Namespace, WatchedNamespace]] = defaultdict(dict)
+        for token, journey in self._journeys.items():
+            for stop in journey.way if self._is_thorough else journey.watched:
+                on_node = wanted[stop.node_id]
+                watched = on_node.get(stop.namespace, WatchedNamespace(namespace=stop.namespace))
+                if journey.steering and journey.steering[0] == stop:
+                    backend = replace(journey.steering[1], token=token)
+                    watched = replace(watched, steered=(*watched.steered, backend))
+                if journey.hold == stop:
+                    watched = replace(watched, held=(*watched.held, token))
+                on_node[stop.namespace] = watched
+        return wanted
+
+    def _watch(self, step: WatchStep) -> None:
+        questions = {}
+        for node_id, wanted in self._wanted.items():
+            namespaces = tuple(wanted.values()) if step is WatchStep.START else ()
+            watch = WatchQuestion(run=self._number, step=step, namespaces=namespaces)
+            questions[node_id] = Question(watch=watch)
+        for answer in self._nodes.ask_each(questions):
+            facts = answer.facts.watch
+            if step is WatchStep.STOP:
+                continue
+            if facts is None:
+                for namespace in self._wanted[answer.node_id]:
+                    self._unwatched.setdefault((answer.node_id, namespace), answer.error)
+                continue
+            for unwatched in facts.unwatched:
+                self._unwatched[answer.node_id, unwatched.namespace] = unwatched.error
+            for seen in facts.sightings:
+                self._sightings[(answer.node_id, seen.namespace), seen.token, seen.is_reply] = seen
+
+    def _send(self) -> None:
+        packets: dict[str, list[Packet]] = defaultdict(list)
+        for token, journey in self._journeys.items():
+            if reason := self._why_unwatched(journey.watched):
+                self._unsent[token] = reason
+            else:
+                packets[journey.way[0].node_id].append(replace(journey.packet, token=token))
+        questions = {
+            node_id: Question(send=SendQuestion(packets=tuple(own), seconds=ANSWER_SECONDS))
+            for node_id, own in packets.items()
+        }
+        for answer in self._nodes.ask_each(questions):
+            tokens = [packet.token for packet in packets[answer.node_id]]
+            if len(answer.facts.replies) != len(tokens):
+                self._unsent |= dict.fromkeys(tokens, f"{answer.node}: {answer.error}")
+                continue
+            for token, reply in zip(tokens, answer.facts.replies, strict=True):
+                self._replies[token] = reply
+                if reply.error and not reply.has_no_route:
+                    self._unsent[token] = f"{answer.node}: {reply.error}"
+
+    def _why_unwatched(self, stops: Iterable[Stop]) -> str:
+        reasons = (
+            f"{stop.node}: {self._unwatched[stop.key]}"
+            for stop in stops
+            if stop.key in self._unwatched
+        )
+        return next(reasons, "")
+
+    def _is_under_way(self, token: int) -> bool:
+        outcome = self._outcome(token)
+        if outcome.journey.packet.protocol != "udp" or outcome.untested or outcome.answer.error:
+            return False
+        has_ended = any(sighting.drop or sighting.is_held for _, sighting in outcome.there)
+        return not has_ended
+
+    def _outcome(self, token: int) -> Outcome:
+        journey = self._journeys[token]
+        blind_spot = self._why_unwatched(journey.way) if self._is_thorough else _NOT_WATCHED
+        return Outcome(
+            journey=journey,
+            answer=self._replies.get(token, ReplyFacts()),
+            there=_seen(self._sightings, journey.way, token, is_reply=False),
+            back=_seen(self._sightings, reversed(journey.way), token, is_reply=True),
+            untested=self._unsent.get(token) or self._why_unwatched(journey.watched),
+            blind_spot=blind_spot,
+        )
+
+
+def _seen(
+    sightings: Mapping[tuple[_Key, int, bool], Sighting],
+    stops: Iterable[Stop],
+    token: int,
+    *,
+    is_reply: bool,
+) -> list[Seen]:
+    found = ((stop, sightings.get((stop.key, token, is_reply))) for stop in stops)
+    return [Seen(stop, sighting) for stop, sighting in found if sighting is not None]

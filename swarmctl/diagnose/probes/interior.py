@@ -1,0 +1,157 @@
+"""Judges what a survey shows about a task, without any test packet. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from ipaddress import ip_address
+from typing import Final
+
+from swarm.reports.facts import BackendState, ListenerFacts, WayOut
+from swarmctl.diagnose.check import Status
+from swarmctl.diagnose.paths.packets import UNKNOWN, listed_ports
+from swarmctl.diagnose.probes.model import Result, Subject, SurveyedTask, Topic, untested
+
+_UNTESTED_WAYS: Final[dict[str, str]] = {
+    WayOut.OWN_ROUTE: "it leads through a VPN, a gateway or a node-local network",
+    WayOut.RESTRICTED: "outbound rules restrict it",
+    WayOut.HOST_HAS_NONE: "the host has no default route",
+}
+
+
+def judge_task(task: SurveyedTask) -> Iterator[Result]:
+    """Yield the results of all tests of a task that need no packet."""
+    yield from _judge_backend(task)
+    if task.facts.error:
+        subject = _subject(task, Topic.TASKS, "namespace")
+        yield untested(subject, "{}", task.facts.error, str(task))
+        return
+    yield from _judge_processes(task)
+    yield from _judge_names(task)
+    yield from _judge_route(task)
+
+
+def _subject(task: SurveyedTask, topic: Topic, detail: str) -> Subject:
+    return Subject(topic, task.facts.service, task.facts.id, detail)
+
+
+def _result(task: SurveyedTask, topic: Topic, detail: str) -> Result:
+    return Result(subject=_subject(task, topic, detail), status=Status.OK, title=str(task))
+
+
+def _judge_backend(task: SurveyedTask) -> Iterator[Result]:
+    result = _result(task, Topic.TASKS, "backend")
+    facts = task.facts
+    states = {it.endpoint.network: it.state for it in facts.endpoints}
+    withdrawn = [name for name, state in states.items() if state == BackendState.WITHDRAWN]
+    if lost := [*facts.missing_networks, *withdrawn]:
+        yield replace(
+            result,
+            status=Status.FAILED,
+            text=f"running, but not a backend on network {', '.join(lost)}: {{}}",
+            fix=f"{UNKNOWN}; 'swarm service update --force {facts.service}' replaces the task",
+            fault="no-backend",
+        )
+    elif BackendState.STARTING in states.values():
+        yield replace(
+            result,
+            status=Status.WARNING,
+            text="restarted, and not a backend again yet: {}",
+            fix=f"if this lasts, read 'swarm service logs {facts.service}'",
+            fault="no-backend",
+        )
+    else:
+        yield result
+
+
+def _judge_processes(task: SurveyedTask) -> Iterator[Result]:
+    result = replace(_result(task, Topic.TASKS, "process"), fault="not-accepting")
+    facts = task.facts
+    if facts.is_paused:
+        yield replace(
+            result,
+            status=Status.FAILED,
+            text="paused, but still counted as running: {}",
+            fix=f"run on {task.node.name}: docker unpause {facts.container_id[:12]}",
+        )
+    elif facts.stopped_servers:
+        yield replace(
+            result,
+            status=Status.FAILED,
+            text=f"a signal has stopped the server {', '.join(facts.stopped_servers)} in {{}}",
+            fix="send it SIGCONT",
+        )
+    elif queued := [sock for sock in facts.listeners if sock.waiting]:
+        yield replace(
+            result,
+            status=Status.WARNING,
+            text=f"connections to port {listed_ports(queued)} wait to be accepted in {{}}",
+            fix=f"the server is overloaded or hangs; read 'swarm service logs {facts.service}'",
+        )
+    elif _is_for_itself(task):
+        yield replace(
+            result,
+            status=Status.WARNING,
+            text=f"port {listed_ports(facts.listeners)} is open only on loopback in {{}}",
+            fix="if other containers should reach it, configure the server to listen on 0.0.0.0",
+            fault="not-listening",
+        )
+
+
+def _is_for_itself(task: SurveyedTask) -> bool:
+    """Return whether a task on an overlay network has servers, but none that others can reach.
+
+    The test of a published port reports that itself.
+    """
+    facts = task.facts
+    if facts.ports or not facts.endpoints:
+        return False
+    return bool(facts.listeners) and all(map(is_loopback, facts.listeners))
+
+
+def is_loopback(sock: ListenerFacts) -> bool:
+    address = ip_address(sock.address)
+    return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+
+
+def _judge_names(task: SurveyedTask) -> Iterator[Result]:
+    facts = task.facts
+    if facts.lookup is None:
+        return
+    result = _result(task, Topic.NAMES, "lookup")
+    if facts.lookup.error:
+        yield replace(
+            result,
+            status=Status.FAILED,
+            text=f"queries to the name server 127.0.0.11 fail in {{}} ({facts.lookup.error})",
+            fault="unresolved-name",
+            fix=UNKNOWN,
+        )
+    elif facts.has_own_resolver:
+        servers = ", ".join(facts.name_servers) or "no name server"
+        yield replace(
+            result,
+            status=Status.WARNING,
+            text=f"/etc/resolv.conf lists {servers} instead of 127.0.0.11 in {{}}",
+            fix="unless that is intended, stop replacing the file: only 127.0.0.11 knows the"
+            " names of services",
+            fault="unresolved-name",
+        )
+    else:
+        yield result
+
+
+def _judge_route(task: SurveyedTask) -> Iterator[Result]:
+    facts = task.facts
+    result = _result(task, Topic.OUTBOUND, "way")
+    if facts.way_out in _UNTESTED_WAYS:
+        yield untested(result.subject, "the way out of {}", _UNTESTED_WAYS[facts.way_out])
+    elif facts.way_out == WayOut.NO_ROUTE:
+        yield replace(
+            result,
+            status=Status.WARNING if facts.may_route else Status.FAILED,
+            text="no way out for {}: there is no usable default route",
+            fix="unless the task removes it on purpose, replace the task with"
+            f" 'swarm service update --force {facts.service}'",
+            fault="outside",
+        )

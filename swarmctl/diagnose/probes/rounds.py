@@ -1,0 +1,243 @@
+"""Tests services in rounds, and reports only the problems that persist.
+
+The first round is quick. The later ones repeat what has failed, with a new survey, so a task that
+was starting or stopping raises no alarm. They also follow the packets along their whole way.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from swarm.model import Task, TaskState
+from swarm.reports.facts import MAX_SURVEYED
+from swarm.settings.one_off import origin_of
+from swarmctl.diagnose.check import Check, Status, unknown
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.paths.follow import follow
+from swarmctl.diagnose.paths.packets import Cause, Ending, Outcome
+from swarmctl.diagnose.probes import plan, verdicts
+from swarmctl.diagnose.probes.interior import judge_task
+from swarmctl.diagnose.probes.model import Probe, Result, Subject, untested
+from swarmctl.diagnose.probes.report import report
+from swarmctl.diagnose.probes.survey import Survey, find_clients, take_survey
+from swarmctl.diagnose.trace import find_cause
+from swarmctl.text import listed
+
+MAX_TASKS: Final = MAX_SURVEYED
+"""Number of tasks above which the doctor tests a sample, unless it is asked about one service."""
+
+MAX_ENTRANCES: Final = 200
+"""The same for the ports of the routing mesh, counted on every node."""
+
+PAUSE: Final = 2.0
+"""Seconds before the last round, in which changes can reach all nodes."""
+
+MAX_EXAMINED_PATHS: Final = 5
+"""Maximum number of lost packets whose routers and tunnel are examined, as by ``swarm trace``."""
+
+_DOCKER: Final = "a Docker engine in swarm mode cannot take part"
+
+
+def check_services(nodes: Nodes, facts: ClusterFacts, service: str = "") -> Iterator[Check]:
+    """Test the running tasks of all services, or of the one with this name."""
+    tester = _Tester(nodes, facts, service)
+    if nodes.limit:  # The node chooses the tasks.
+        yield from report(tester.test(None))
+    else:
+        running = [task for task in facts.tasks if _is_testable(facts, task, service)]
+        chosen = running if service else sample(running, MAX_TASKS)
+        tester.note_sample("tasks", len(chosen), len(running))
+        results = []
+        for start in range(0, len(chosen), MAX_TASKS):
+            results += tester.test(chosen[start : start + MAX_TASKS])
+        yield from report(results)
+    yield from tester.gaps()
+
+
+def _is_testable(facts: ClusterFacts, task: Task, service: str) -> bool:
+    annotations = task.service_annotations
+    is_wanted = task.desired_state <= TaskState.RUNNING and service in {"", annotations.name}
+    is_replica = bool(task.service_id) and origin_of(annotations.labels) is None
+    return is_wanted and is_replica and facts.is_running(task)
+
+
+def sample(tasks: Sequence[Task], count: int) -> list[Task]:
+    """Draw tasks at random, but from as many services as possible."""
+    by_service = defaultdict(list)
+    for task in random.sample(tasks, len(tasks)):
+        by_service[task.service_id].append(task)
+    in_turn = itertools.chain.from_iterable(itertools.zip_longest(*by_service.values()))
+    return list(itertools.islice(filter(None, in_turn), count))
+
+
+class _Tester:
+    """Runs the rounds, and keeps what they could not cover."""
+
+    def __init__(self, nodes: Nodes, facts: ClusterFacts, service: str) -> None:
+        self._nodes = nodes
+        self._facts = facts
+        self._service = service
+        ids = {name: node.id for name, node in facts.nodes.items() if node.id in facts.ready}
+        if nodes.limit:
+            ids = {nodes.name(nodes.local): nodes.local}
+        self._addresses = {
+            ids[name]: answer.advertise_addr
+            for name, answer in facts.answers.items()
+            if name in ids and answer.advertise_addr
+        }
+        self._errors = {
+            node.id: _DOCKER if nodes.is_docker_engine(node.id) else "not ready, or no answer"
+            for node in nodes.all
+            if node.id not in self._addresses
+        }
+        self._untested: dict[str, set[str]] = defaultdict(set)  # services, by node ID
+        self._samples: list[str] = []
+        self._examined: dict[tuple[str, str, str], Check | None] = {}
+        self._has_tasks = False
+
+    def note_sample(self, what: str, count: int, total: int) -> None:
+        if count < total:
+            self._samples.append(f"{count} of {total} {what}")
+
+    def gaps(self) -> Iterator[Check]:
+        """Yield a check for each part of the cluster that was left out."""
+        if self._samples:
+            text = f"only a random sample was tested: {', and '.join(self._samples)}"
+            yield replace(
+                unknown("tasks", text), fix="'swarm doctor SERVICE' tests all of a service"
+            )
+        by_reason = defaultdict(list)
+        for node_id, reason in self._errors.items():
+            by_reason[reason].append(node_id)
+        for reason, node_ids in sorted(by_reason.items()):
+            names = listed(map(self._nodes.name, node_ids))
+            services = set().union(*(self._untested[node_id] for node_id in node_ids))
+            if services or self._has_tasks or self._nodes.limit:
+                of = f", with tasks of {listed(services)}" if services else ""
+                yield unknown("tasks", f"not tested: {names}{of}: {reason}")
+        if self._service and not self._has_tasks and not any(self._untested.values()):
+            where = " on this node" if self._nodes.limit else ""
+            yield unknown("tasks", f"not tested: no task of {self._service} is running{where}")
+
+    def test(self, tasks: Sequence[Task] | None) -> list[Result]:
+        """Return the lasting results for these tasks, or with None for those of this node."""
+        task_ids: dict[str, list[str]] | None = None
+        if tasks is not None:
+            task_ids = defaultdict(list)
+            for task in tasks:
+                task_ids[task.node_id].append(task.id)
+        survey = self._survey(task_ids)
+        for task in tasks or ():
+            if task.node_id in self._errors:
+                self._untested[task.node_id].add(task.service_annotations.name)
+        if tasks is None:
+            total = sum(node.facts.task_count for node in survey.nodes)
+            self.note_sample("tasks", len(survey.tasks), total)
+        self._has_tasks |= bool(survey.tasks)
+        results = self._round(survey, None)
+        results = self._repeat(survey, results)
+        if any(result.status is Status.FAILED for result in results):
+            time.sleep(PAUSE)
+            results = self._repeat(survey, results)
+        return results
+
+    def _survey(self, task_ids: Mapping[str, Collection[str]] | None) -> Survey:
+        survey = take_survey(self._nodes, self._addresses, task_ids, self._service)
+        self._errors |= survey.errors
+        for node_id in survey.errors:
+            del self._addresses[node_id]
+        return survey
+
+    def _repeat(self, first: Survey, results: list[Result]) -> list[Result]:
+        """Replace the problems among the results with the results of another round."""
+        subjects = {result.subject for result in results if result.is_problem}
+        if not subjects:
+            return results
+        services = {subject.service for subject in subjects}
+        suspects = [task for task in first.tasks if task.facts.service in services]
+        task_ids = defaultdict(list)
+        for task in suspects:
+            task_ids[task.node.id].append(task.facts.id)
+        survey = self._survey(task_ids)
+        for task in suspects:
+            if task.node.id in survey.errors:
+                self._untested[task.node.id].add(task.facts.service)
+        return [it for it in results if not it.is_problem] + self._round(survey, subjects)
+
+    def _round(self, survey: Survey, subjects: Collection[Subject] | None) -> list[Result]:
+        """Test everything quickly, or only ``subjects`` thoroughly."""
+        planned = self._plan(survey, subjects)
+        wanted = [it for it in planned if subjects is None or it.subject in subjects]
+        probes = [it for it in wanted if isinstance(it, Probe)]
+        journeys = [probe.journey for probe in probes]
+        outcomes = follow(self._nodes, journeys, is_thorough=subjects is not None)
+        results = [it for it in wanted if isinstance(it, Result)]
+        for probe, outcome in zip(probes, outcomes, strict=True):
+            results.append(self._judge(probe, outcome))
+        return results
+
+    def _plan(self, survey: Survey, subjects: Collection[Subject] | None) -> Iterator[plan.Planned]:
+        for task in survey.tasks:
+            yield from judge_task(task)
+        tasks = [task for task in survey.tasks if not task.facts.error]
+        for task in tasks:
+            yield from plan.plan_way_out(task)
+            yield from plan.plan_ports(task, survey.nodes)
+        servers = [server for task in tasks for server in plan.servers_of(task)]
+        yield from plan.plan_overlay(servers, *find_clients(self._nodes, survey.nodes, servers))
+        entrances = plan.entrances(tasks, survey.nodes)
+        if subjects is not None:
+            entrances = [it for it in entrances if it.subject in subjects]
+        elif not self._service and len(entrances) > MAX_ENTRANCES:
+            self.note_sample(
+                "ports of the routing mesh on all nodes", MAX_ENTRANCES, len(entrances)
+            )
+            entrances = random.sample(entrances, MAX_ENTRANCES)
+        for entrance in entrances:
+            yield from plan.plan_entrance(entrance, survey.nodes)
+
+    def _judge(self, probe: Probe, outcome: Outcome) -> Result:
+        subject = probe.subject
+        if outcome.untested:
+            return untested(subject, "{}", f"of an error on {outcome.untested}")
+        if verdicts.has_passed(probe, outcome):
+            return Result(subject=subject, status=Status.OK)
+        if outcome.blind_spot:
+            text = f"no answer to a test of {{}}, which could not be followed: {outcome.blind_spot}"
+            fix = "run the command again"
+            return Result(
+                subject=subject, status=Status.WARNING, title=probe.title, text=text, fix=fix
+            )
+        ending = verdicts.ending_of(probe, outcome)
+        if ending is None:
+            return Result(subject=subject, status=Status.OK)
+        result = verdicts.judge(probe, outcome, ending)
+        if result.status is Status.FAILED and (cause := self._find_cause(probe, outcome, ending)):
+            text = f"{result.text}; {cause.text}"
+            return replace(result, text=text, fix=cause.fix, fault=cause.fault)
+        return result
+
+    def _find_cause(self, probe: Probe, outcome: Outcome, ending: Ending) -> Check | None:
+        """Examine the routers and the tunnel if the packets are lost there without a reason."""
+        if ending.cause not in {Cause.IN_TRANSIT, Cause.ROUTING, Cause.UNKNOWN}:
+            return None
+        pair = verdicts.nodes_on_path(probe, outcome)
+        is_in_overlay = ending.stop.namespace.network_id or (
+            probe.ends and ending.cause is Cause.IN_TRANSIT
+        )
+        if pair is None or not is_in_overlay:
+            return None
+        ends = probe.ends
+        key = (*pair, ends[1].endpoint.endpoint_id if ends else "")
+        if key not in self._examined:
+            if sum(bool(endpoint) for _, _, endpoint in self._examined) >= MAX_EXAMINED_PATHS:
+                ends = None
+            self._examined[key] = find_cause(self._nodes, pair, ends, self._facts.probes)
+        return self._examined[key]

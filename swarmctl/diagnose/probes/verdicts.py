@@ -1,0 +1,169 @@
+"""Judges what has become of the doctor's test packets. This module does no I/O.
+
+A broken path is a failure, unless the operator may have closed it on purpose.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from swarm.reports.packets import Reply, Station
+from swarmctl.diagnose.check import Status
+from swarmctl.diagnose.paths.packets import (
+    UNKNOWN,
+    Cause,
+    Ending,
+    Outcome,
+    explain,
+    find_ending,
+    judge_listeners,
+    misrouted_reply,
+)
+from swarmctl.diagnose.probes.model import Probe, Result, Subject, SurveyedTask, Topic, untested
+
+_BETWEEN_NODES: Final = (
+    f"{UNKNOWN}. If a firewall between the nodes admits only the swarm's own ports, test the port"
+    " from one of its clients"
+)
+
+
+def has_passed(probe: Probe, outcome: Outcome) -> bool:
+    """Return whether a packet shows that its path works. This needs only the required watches."""
+    journey = probe.journey
+    arrival = outcome.arrival
+    if probe.subject.topic is Topic.OUTBOUND and journey.hold is not None:
+        return arrival is not None and arrival.sighting.is_translated
+    if journey.hold is not None:
+        return arrival is not None
+    is_passed_on = arrival is not None and arrival.sighting.station == Station.FORWARDED
+    if journey.packet.protocol == "tcp":
+        if probe.balancer is not None and all(it.stop != probe.balancer for it in outcome.there):
+            return False
+        return outcome.answer.reply == (Reply.REFUSED if is_passed_on else Reply.ACCEPTED)
+    if journey.packet.protocol == "icmp":
+        return is_passed_on or outcome.answer.reply == Reply.ACCEPTED
+    if arrival is None or is_passed_on:
+        return is_passed_on
+    stop, seen = arrival
+    listeners = probe.tasks[stop].facts.listeners
+    unheard = judge_listeners(stop, listeners, "udp", seen.destination, seen.port)
+    return unheard is None and misrouted_reply(arrival, ()) is None
+
+
+def ending_of(probe: Probe, outcome: Outcome) -> Ending | None:
+    """Explain a thoroughly followed packet that has not passed. None means that all is well."""
+    if probe.subject.topic is Topic.OUTBOUND:
+        return _outbound_ending(probe, outcome)
+    arrival = outcome.arrival
+    task = probe.tasks.get(arrival.stop) if arrival else None
+    ending = find_ending(outcome, task.facts.listeners if task else ())
+    if probe.journey.packet.protocol == "icmp" and ending.stop in probe.tasks:
+        # Nobody relies on a task's answers to pings. That they arrive is enough.
+        return ending if ending.cause in {Cause.ROUTING, Cause.IN_TRANSIT} else None
+    if probe.entry is not None and ending.stop == probe.entry.host and arrival is None:
+        return _at_entry(ending, outcome)
+    return ending
+
+
+def _at_entry(ending: Ending, outcome: Outcome) -> Ending:
+    """Add what the host has done with a packet that it has not passed on to the service."""
+    if ending.cause is Cause.UNKNOWN and outcome.answer.reply == Reply.ACCEPTED:
+        return replace(ending, text=f"{ending.text}; another program answers instead")
+    if ending.cause is Cause.IN_TRANSIT:
+        return replace(ending, text=f"{ending.text}, for {outcome.there[-1].sighting.destination}")
+    return ending
+
+
+def nodes_on_path(probe: Probe, outcome: Outcome) -> tuple[str, str] | None:
+    """Return the names of the nodes with the first router and the task on a packet's way."""
+    routers = [stop for stop in probe.journey.way if stop.namespace.network_id]
+    destination = outcome.there[-1].sighting.destination if outcome.there else ""
+    tasks = [it for it in probe.tasks.values() if probe.subject.task_id or it.has(destination)]
+    return (routers[0].node, tasks[0].node.name) if routers and tasks else None
+
+
+def _outbound_ending(probe: Probe, outcome: Outcome) -> Ending | None:
+    if not outcome.there:
+        return find_ending(outcome)
+    stop, sighting = last = outcome.there[-1]
+    if not stop.namespace.is_host or sighting.station != Station.LEFT:
+        return explain(last, "packets")
+    if not sighting.is_translated:
+        return Ending(
+            stop=stop,
+            cause=Cause.UNKNOWN if probe.journey.hold is None else Cause.FIREWALL,
+            text=f"the packets leave {stop} without masquerading, so no reply can return",
+            fix=f"unless your routers know the containers' subnet, restore the NAT rules of {stop}."
+            " Docker writes its own when it restarts",
+        )
+    if not outcome.back or outcome.back[-1].sighting.station == Station.DELIVERED:
+        return None  # They have left the host. What the other node does is not the subject.
+    return explain(outcome.back[-1], "replies")
+
+
+def judge(probe: Probe, outcome: Outcome, ending: Ending) -> Result:
+    """Return the result of a packet that has not passed."""
+    subject = probe.subject
+    if ending.cause is Cause.ALLOWLIST:
+        return untested(
+            subject, "{} from outside its node", "its allowlist refuses the other node", probe.title
+        )
+    if _has_gone_elsewhere(probe, outcome, ending):
+        return untested(
+            subject, "{}", "the load balancer has chosen a task that is not tested", probe.title
+        )
+    is_inside_task = ending.stop in probe.tasks and not ending.stop.namespace.is_host
+    title = probe.title
+    if probe.entry is not None and not is_inside_task:
+        title += f" on {probe.entry.name}"
+    result = judge_ending(subject, title, ending, probe.tasks.get(ending.stop))
+    if _is_between_hosts(probe, outcome, ending):
+        return replace(result, status=Status.WARNING, fix=_BETWEEN_NODES)
+    is_in_client = subject.topic is Topic.OVERLAY and ending.stop == probe.journey.way[0]
+    if is_in_client and ending.cause in {Cause.FIREWALL, Cause.ROUTING}:
+        return replace(result, status=Status.WARNING)  # It may not want to reach this server.
+    return result
+
+
+def _has_gone_elsewhere(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
+    """Return whether a load balancer has sent the packet to a task that nobody has watched."""
+    if probe.subject.task_id or not ending.stop.namespace.network_id or outcome.arrival:
+        return False
+    destination = outcome.there[-1].sighting.destination
+    is_known = any(task.has(destination) for task in probe.tasks.values())
+    return ending.cause is Cause.IN_TRANSIT and not is_known
+
+
+def _is_between_hosts(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
+    """Return whether a packet or its answer is lost between the client's node and the port's."""
+    if probe.entry is None or ending.cause is not Cause.IN_TRANSIT:
+        return False
+    sender = probe.journey.way[0]
+    if sender == probe.entry.host:
+        return False
+    return ending.stop == (probe.entry.host if outcome.arrival else sender)
+
+
+def judge_ending(subject: Subject, title: str, ending: Ending, task: SurveyedTask | None) -> Result:
+    """Return the result for packets that end somewhere. ``task`` is the one in which they do."""
+    is_outbound = subject.topic is Topic.OUTBOUND
+    problem = "no way out for {}" if is_outbound else "no answer from {}"
+    return Result(
+        subject=subject,
+        status=Status.WARNING if _may_be_intended(subject, ending, task) else Status.FAILED,
+        title=title,
+        text=f"{problem}: {ending.text}",
+        fix=ending.fix,
+        fault="outside" if is_outbound else ending.fault,
+    )
+
+
+def _may_be_intended(subject: Subject, ending: Ending, task: SurveyedTask | None) -> bool:
+    is_published = subject.topic is Topic.PUBLISHED
+    if ending.cause is Cause.FIREWALL:
+        # Nobody publishes a port that the task's own firewall closes to all clients.
+        return not (is_published and ending.stop.namespace.container_id) or ending.may_select
+    if subject.topic is Topic.OUTBOUND:
+        return task is not None and task.facts.may_route
+    return ending.cause is Cause.NO_SERVER
