@@ -15,7 +15,19 @@ from pathlib import Path
 
 import pytest
 from support.lab.labs import clean_lab
-from support.lab.releases import V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, Release
+from support.lab.releases import (
+    V0_2,
+    V0_3,
+    V0_4,
+    V0_5,
+    V0_6,
+    V0_7,
+    V0_8,
+    V0_9,
+    V0_10,
+    V0_11,
+    Release,
+)
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
@@ -30,6 +42,7 @@ RELEASES = {
     "0.8": V0_8,
     "0.9": V0_9,
     "0.10": V0_10,
+    "0.11": V0_11,
 }
 RECORD = os.environ.get("RECORD", "")
 OUTPUTS = Path(__file__).with_name("outputs")

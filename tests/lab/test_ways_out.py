@@ -257,6 +257,7 @@ def test_bridges_stay_closed_while_the_daemon_and_the_engine_restart(site):
 @pytest.mark.distribution
 def test_an_upgrade_closes_the_bridges_and_keeps_allowed_connections(tmp_path):
     release = releases.Release.extract(releases.V0_10, tmp_path / "release")
+    between = releases.Release.extract(releases.V0_11, tmp_path / "between")
     with contextlib.ExitStack() as stack:
         with release.daemons():
             site = stack.enter_context(new_site("waysup"))
@@ -282,10 +283,17 @@ def test_an_upgrade_closes_the_bridges_and_keeps_allowed_connections(tmp_path):
                     receiver.settimeout(SECONDS)
                     assert receiver.recv(1) == b"?"
 
+        def reported_version():
+            nodes = site.lab.run("m1", "swarm", "node", "ls", "--format={{.OverswarmVersion}}")
+            return nodes.stdout.strip()
+
         releases.upgrade(site.lab, "m1")
         check()
-        releases.downgrade(site.lab, "m1", release)
-        check()
+        for earlier, version in (between, "0.11.0"), (release, "0.10.0"):
+            # A manager goes back one release at a time, after it has reported the previous step.
+            releases.downgrade(site.lab, "m1", earlier)
+            eventually(reported_version, version)
+            check()
         releases.upgrade(site.lab, "m1")
         site.hosts.cluster.swarm("m1", "leave", "--force")
         rules = shell(site.lab, "m1", "iptables-save; ip6tables-save; nft list tables")

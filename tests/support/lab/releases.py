@@ -32,7 +32,8 @@ V0_7 = "3d811896"
 V0_8 = "babed8ae"
 V0_9 = "1ed5234f"
 V0_10 = "148a983b"
-LAST = V0_10
+V0_11 = "f2215ad6"
+LAST = V0_11
 
 _UNKNOWN_OPTIONS = {V0_1_INITIAL: ("--engine", "--api-addr", "--share")}
 """What the lab passes to daemons, and a release does not know."""
