@@ -6,6 +6,11 @@ documents them.
 - ``answers`` handles the queries. Start reading there.
 - ``listener`` receives queries from a manager.
 - ``connections`` tests connectivity with real packets.
+- ``survey`` describes the running tasks for the doctor, with ``task_interior`` and ``processes``.
+  ``endpoints`` chooses the containers from which it tests them.
+- ``packet_answers`` handles the doctor's test packets. ``packet_sender`` sends those of
+  ``packet_format``, and ``watches`` follows them with the table of ``watch_rules``.
+- ``host_checks`` runs the doctor's checks of this host for another node.
 - ``listeners`` lists a container's listening sockets.
 - ``inventory`` finds the volumes and ports that a deployment asks about.
 - ``foreign_answers`` reports the addresses and routes that containers have added. ``foreign`` reads

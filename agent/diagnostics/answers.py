@@ -60,6 +60,7 @@ from swarm.reports.facts import (
     StatusFacts,
 )
 from swarm.reports.problems import Problem, problem_in
+from swarm.util.disk import DiskQueue
 from swarm.util.durations import SECOND
 from swarm.util.ip import IPAddress
 
@@ -85,6 +86,7 @@ class Answers:
         self._runtime = runtime
         self._foreign = ForeignAnswers()
         self._disks = DiskUsage()
+        self._container_files = DiskQueue()
         self._packets = PacketAnswers()
 
     def stop_watches(self) -> None:
@@ -131,7 +133,9 @@ class Answers:
             networks = member.networks()
             running = member.running.running_tasks() if member.running else []
             _limited(question.survey.task_ids)
-            return Facts(survey=await survey(networks, member.engine, running, question.survey))
+            disk = self._container_files
+            facts = await survey(networks, member.engine, running, question.survey, disk)
+            return Facts(survey=facts)
         if question.clients is not None:
             servers = _limited(question.clients.servers)
             return Facts(clients=tuple(find_clients(member.networks().local, servers)))

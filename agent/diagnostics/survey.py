@@ -19,7 +19,7 @@ from agent.dataplane.names import outbound_name
 from agent.diagnostics.connections import Place, ask_name_server
 from agent.diagnostics.endpoints import describe_endpoint, parse_address
 from agent.diagnostics.processes import Processes
-from agent.diagnostics.task_interior import Interior, look_inside
+from agent.diagnostics.task_interior import Interior, look_inside, with_name_servers
 from agent.engines.host import HostEngine
 from agent.networks import Attachment, Networks, Stage
 from agent.networks.network import is_overlay
@@ -43,6 +43,7 @@ from swarm.reports.facts import (
 from swarm.reports.packets import NOWHERE
 from swarm.settings import allowlists, devices
 from swarm.settings.one_off import origin_of
+from swarm.util.disk import DiskQueue
 from swarm.util.ip import IPAddress
 
 ENGINE_SECONDS: Final = 3.0
@@ -62,8 +63,11 @@ async def survey(
     engine: HostEngine,
     running: Iterable[tuple[Task, str]],
     question: SurveyQuestion,
+    disk: DiskQueue,
 ) -> SurveyFacts:
     """Describe the tasks that a query asks for, given the running tasks and their containers' IDs.
+
+    ``disk`` reads the containers' files.
 
     Raises:
         PreconditionError: the daemon has not taken over its tasks yet.
@@ -92,7 +96,9 @@ async def survey(
         )
         return [look_inside(interior, processes, other_node) for interior in located]
 
-    tasks = await asyncio.gather(*map(_with_lookup, await asyncio.to_thread(look_inside_all)))
+    examined = await asyncio.to_thread(look_inside_all)
+    complete = await disk.read(lambda: list(map(with_name_servers, examined)), examined)
+    tasks = await asyncio.gather(*map(_with_lookup, complete))
     return SurveyFacts(
         tasks=tuple(sorted(tasks, key=lambda task: (task.name, task.id))),
         task_count=len(matching),

@@ -25,11 +25,13 @@ class Interior:
     Attributes:
         netns: the path of its network namespace. Empty if it is not known, or the host's.
         bridged: the IDs of its endpoints on bridged networks.
+        pid: one of its processes, or 0 if none is known.
     """
 
     facts: TaskFacts
     netns: str
     bridged: frozenset[str]
+    pid: int = 0
 
 
 def look_inside(interior: Interior, processes: Processes, other_node: IPAddress | None) -> Interior:
@@ -51,16 +53,23 @@ def look_inside(interior: Interior, processes: Processes, other_node: IPAddress 
     published = [sock for sock in listening if (sock.protocol, sock.port) in targets]
     others = [sock for sock in listening if (sock.protocol, sock.port) not in targets]
     pids = [] if task.is_on_host else processes.inside(interior.netns)
-    servers = name_servers_of(pids[0]) if pids and task.endpoints else None
     task = replace(
         task,
         endpoints=tuple(_with_present(it, present, interior.bridged) for it in task.endpoints),
         listeners=listeners.describe(published if task.is_on_host else published + others, {}),
         stopped_servers=stopped_servers(pids, {sock.inode for sock in listening}),
-        has_own_resolver=servers is not None and NAME_SERVER not in servers,
-        name_servers=tuple(server[:50] for server in servers or ()),
     )
-    return replace(interior, facts=task)
+    return replace(interior, facts=task, pid=min(pids, default=0))
+
+
+def with_name_servers(interior: Interior) -> Interior:
+    """Add the name servers in a task's resolv.conf. This call can wait for a disk."""
+    task = interior.facts
+    servers = name_servers_of(interior.pid) if interior.pid and task.endpoints else None
+    if servers is None or NAME_SERVER in servers:
+        return interior
+    shown = tuple(server[:50] for server in servers)
+    return replace(interior, facts=replace(task, has_own_resolver=True, name_servers=shown))
 
 
 def _has_default_route() -> bool:

@@ -9,7 +9,7 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import Final
@@ -35,7 +35,7 @@ class Listener:
     ip: IPv4Address | IPv6Address
     port: int
     inode: str
-    waiting: int = 0
+    waiting: int = field(default=0, compare=False)
 
 
 def listeners() -> Iterator[Listener]:

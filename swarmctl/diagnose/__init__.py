@@ -8,7 +8,8 @@ result, and then read the module of one command:
 - :mod:`~swarmctl.diagnose.trace` finds the first failing hop between two containers, using the
   package ``paths``.
 - :mod:`~swarmctl.diagnose.doctor` reports problems and their remedies. The package ``local``
-  checks this host, and ``health`` the cluster. ``bundle`` writes an archive for bug reports.
+  checks this host, ``health`` the cluster, and ``probes`` the services, with test packets.
+  ``bundle`` writes an archive for bug reports.
 - :mod:`~swarmctl.diagnose.connectivity` tests every pair of nodes. ``workload`` starts the test
   containers, which run ``echo``.
 

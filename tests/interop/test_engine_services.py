@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 from support.docker.mixed import Mixed
+from support.lab.doctor import Report
 from support.lab.services import Service, make, scheduler
 from support.waiting import eventually
 
@@ -109,6 +110,9 @@ def test_tasks_run_as_containers_and_answer_under_one_address(
 
     wait_until(both, seconds=60, what=lambda: f"{seen[0]} answer, not {hosts}")
     assert mixed.pings("w1", "shopper", f"shop.1.{one}")
+    report = Report(mixed.cluster.lab, "m1", "shop")
+    assert not report.problems
+    assert "d1, d2, with tasks of shop: a Docker engine in swarm mode" in report.untested[0]
 
 
 def test_a_task_of_ours_is_reached_from_an_engine_by_the_names_of_its_tasks(

@@ -19,6 +19,7 @@ from support.application.installation import site_on
 from support.docker.docker_clients import docker_lab
 from support.harness.hangup import default_hangup_for_children
 from support.lab import releases
+from support.lab.doctor import TOPICS, Report
 from support.manual import example
 from support.waiting import eventually
 
@@ -237,6 +238,39 @@ def test_the_database_refuses_other_services_on_its_network(site):
         )
     finally:
         stack.docker("service", "rm", "other")
+
+
+def test_the_doctor_finds_the_application_well(site):
+    report = eventually(lambda: Report(site.lab, "m1"), lambda it: not it.problems)
+    assert report.passed == set(TOPICS)
+
+
+@pytest.mark.release
+def test_a_database_logs_none_of_200_runs_of_the_doctor(site):
+    stack = site.stack
+    stack.docker("network", "create", "-d", "overlay", "--attachable", "logged")
+    stack.docker(
+        "service", "create", "--quiet", "--name=logged", "--network=logged", "--with-registry-auth",
+        "--constraint=node.hostname==w1", "-p5432:5432", "-pmode=host,published=5433,target=5432",
+        "-ePOSTGRES_USER=shop", "-ePOSTGRES_PASSWORD_FILE=/etc/hostname", stack.postgres,
+        "postgres", "--log_connections=on", "--listen_addresses=*",
+    )  # fmt: skip
+    stack.docker("run", "-d", "--name=beside", "--network=logged", "busybox", "sleep", "900")
+
+    def log():
+        return stack.operator.attempt("service", "logs", "logged").stderr
+
+    try:
+        before = eventually(log, lambda text: "ready to accept connections" in text)
+        eventually(lambda: Report(site.lab, "m1", "logged").passed, set(TOPICS))
+        for _ in range(200):
+            assert Report(site.lab, "m1", "logged").passed == set(TOPICS)
+        assert log() == before
+        stack.docker("exec", "beside", "busybox", "nc", "-w1", "logged", "5432")
+        eventually(log, lambda text: "connection received" in text)
+    finally:
+        stack.docker("rm", "-f", "beside")
+        stack.docker("service", "rm", "logged")
 
 
 @contextmanager

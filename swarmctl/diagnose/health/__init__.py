@@ -3,6 +3,7 @@
 Start with ``cluster``, which evaluates the ``cluster_facts`` that ``collect`` has gathered. It uses
 ``members``, ``services``, ``subnets`` and ``policy_findings``.
 
-The doctor also runs ``images``, ``proxies``, ``unencrypted`` and ``backend_tables``. The last asks
-what the nodes announce, and ``backends`` compares that with the running tasks.
+The doctor also runs ``images``, ``proxies``, ``unencrypted``, ``other_hosts`` and
+``backend_tables``. The last asks what the nodes announce, and ``backends`` compares that with the
+running tasks.
 """

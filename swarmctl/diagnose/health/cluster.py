@@ -328,7 +328,9 @@ def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
     for (source, target), rules in drops.items():
         there, back = facts.probes[source, target], facts.probes.get((target, source))
         if rules:
-            explained[source, rules] = judge_drops(source, target, there)
+            # Compatibility with 0.4 and earlier: their probes do not say which port they use.
+            with_port = replace(there, port=there.port or max(_tunnel_ports(facts), default=0))
+            explained[source, rules] = judge_drops(source, target, with_port)
         elif drops.get((target, source)):
             continue
         elif back is not None and any(it.rejected_senders and not it.heard for it in (there, back)):
@@ -349,7 +351,7 @@ def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
             "tunnels",
             f"VXLAN packets between {node} and {others} get lost",
             f"{UNKNOWN}. Any firewall between {node} and {others} has to allow"
-            f" {_tunnel_port(facts)}, in both directions",
+            f" {_tunnel_port(facts)} in both directions",
         )
 
 
@@ -385,5 +387,9 @@ def _manager_ports(facts: ClusterFacts) -> str:
     return " or ".join(f"TCP {port}" for port in sorted(ports or {MANAGER_PORT}))
 
 
+def _tunnel_ports(facts: ClusterFacts) -> list[int]:
+    return [answer.data_path_port for answer in facts.answers.values()]
+
+
 def _tunnel_port(facts: ClusterFacts) -> str:
-    return data_path_port(*(answer.data_path_port for answer in facts.answers.values()))
+    return data_path_port(*_tunnel_ports(facts))

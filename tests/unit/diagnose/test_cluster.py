@@ -92,7 +92,9 @@ def test_a_single_node_has_no_paths_to_test():
     assert untested(alone) == set()
 
 
-@pytest.mark.parametrize(("error", "advice"), [("", "open UDP 7946"), ("refused", "TCP and UDP")])
+@pytest.mark.parametrize(
+    ("error", "advice"), [("", "TCP 7946 is open"), ("refused", "TCP and UDP")]
+)
 def test_missing_gossip_is_not_blamed_on_a_port_that_is_open(error, advice):
     facts = replace(
         HEALTHY,
@@ -280,6 +282,30 @@ def test_remedies_name_the_configured_data_path_port(drops):
     probes = {("old", "new"): ProbeFacts(drops=drops)}
     (check,) = problems(ClusterFacts(answers=answers, probes=probes, now=NOW))
     assert "UDP port 7789 " in check.fix
+
+
+def test_a_silent_tunnel_has_no_cause_without_evidence():
+    silent = {("m1", "w1"): ProbeFacts(), ("w1", "m1"): ProbeFacts()}
+    (check,) = problems(replace(HEALTHY, probes=silent))
+    assert check.fix.startswith("the cause is unknown")
+
+
+def test_a_rejected_sender_is_named_instead_of_a_firewall():
+    probes = {
+        ("m1", "w1"): ProbeFacts(vtep="10.0.0.2", rejected_senders=("203.0.113.2",)),
+        ("w1", "m1"): ProbeFacts(vtep="203.0.113.1"),
+    }
+    (check,) = problems(replace(HEALTHY, probes=probes))
+    assert "m1 gets no VXLAN packets from w1 at 10.0.0.2" in check.text
+    assert "rejects those from 203.0.113.2" in check.text
+    assert "firewall" not in check.fix
+
+
+def test_the_nodes_own_filter_is_not_called_a_firewall():
+    drops = ("the rule 'drop' in chain members of table inet overswarm-tunnel",)
+    probes = {("m1", "w1"): ProbeFacts(drops=drops), ("w1", "m1"): ProbeFacts()}
+    (check,) = problems(replace(HEALTHY, probes=probes))
+    assert check.fault == "stale"
 
 
 def test_the_tested_manager_port_is_named():
