@@ -43,7 +43,7 @@ LEASE: Final = 60.0
 
 _BUFFER: Final = 16 << 20
 """Bytes of trace events that the kernel keeps for one namespace."""
-_STATIONS: Final = {str(station): order for order, station in enumerate(Station)}
+_STATIONS: Final = frozenset(map(str, Station))
 _SELECTS_CLIENTS: Final = re.compile(r"saddr|\bset\b|limit|recent|geoip")
 """Matches the text of the rules whose verdict can depend on who the client is."""
 
@@ -53,12 +53,12 @@ class _Progress:
     """The events of one packet in one namespace.
 
     Attributes:
-        first, furthest: those of the stations that it has passed first and last.
-        drop: that of the rule which has dropped it after the furthest station.
+        first, last: those of the stations that it has passed first and last.
+        drop: that of the rule which has dropped it after the last station.
     """
 
     first: nftrace.Event
-    furthest: nftrace.Event
+    last: nftrace.Event
     drop: nftrace.Event | None = None
 
 
@@ -115,13 +115,13 @@ class _Observer:
         elif not is_station:
             if event.is_drop:
                 progress.drop = event
-        elif _STATIONS[event.chain] >= _STATIONS[progress.furthest.chain]:
-            progress.furthest = event
+        else:
+            progress.last = event
             progress.drop = None
 
     def _sighting(self, identity: Identity, progress: _Progress) -> Sighting:
-        packet = progress.furthest.packet
-        station = Station(progress.furthest.chain)
+        packet = progress.last.packet
+        station = Station(progress.last.chain)
         has_ports = packet.protocol in {packet_format.TCP, packet_format.UDP}
         sighting = Sighting(
             token=identity.token,
@@ -134,7 +134,7 @@ class _Observer:
             destination=str(packet.destination),
             port=int.from_bytes(packet.transport[2:4]) if has_ports else 0,
             is_translated=packet.source != progress.first.packet.source,
-            is_held=progress.furthest.is_drop,
+            is_held=progress.last.is_drop,
         )
         if progress.drop is not None:
             rule, may_select = self._describe(progress.drop)

@@ -20,7 +20,7 @@ NOWHERE: Final = "203.0.113.254"
 
 
 class Station(StrEnum):
-    """A point in a network namespace at which a packet is seen, in the order of its way."""
+    """A point in a network namespace at which a packet is seen."""
 
     ARRIVED = "arrived"
     ROUTING = "routing"
