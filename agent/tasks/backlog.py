@@ -29,26 +29,26 @@ class Backlog:
         self._waiting: dict[ServiceTask, str] = {}  # with the ID of each task's container
         self._changes = Changes()
 
-    def add(self, own: ServiceTask) -> None:
-        container = own.task.status.container
-        self._waiting[own] = container.container_id if container else ""
+    def add(self, service_task: ServiceTask) -> None:
+        container = service_task.task.status.container
+        self._waiting[service_task] = container.container_id if container else ""
         self._changes.notify()
-        self.review(own)
+        self.review(service_task)
 
-    def review(self, own: ServiceTask) -> None:
+    def review(self, service_task: ServiceTask) -> None:
         """Begin a waiting task now, unless it runs, is wanted and has its endpoints.
 
         After a migration, a task is cut off until it has been resumed.
         """
-        if own not in self._waiting:
+        if service_task not in self._waiting:
             return
-        is_running = own.task.status.state is TaskState.RUNNING
-        if not is_running or own.should_stop or own.backend.lacks_endpoints:
-            self._release(own)
+        is_running = service_task.task.status.state is TaskState.RUNNING
+        if not is_running or service_task.should_stop or service_task.backend.lacks_endpoints:
+            self._release(service_task)
 
-    def _release(self, own: ServiceTask) -> None:
-        if self._waiting.pop(own, None) is not None:
-            self._begin(own)
+    def _release(self, service_task: ServiceTask) -> None:
+        if self._waiting.pop(service_task, None) is not None:
+            self._begin(service_task)
 
     async def run(self) -> None:
         """Give the waiting tasks their turns until cancelled."""
@@ -65,21 +65,27 @@ class Backlog:
         """Begin the tasks that have ended without an event, because no agent was listening."""
         networks = self._host.networks.running
         if networks and (exited := networks.store.exited_tasks):
-            for own in [own for own in self._waiting if own.task.id in exited]:
-                self._release(own)
+            for service_task in [
+                service_task for service_task in self._waiting if service_task.task.id in exited
+            ]:
+                self._release(service_task)
 
     def _release_container(self, container_id: str) -> None:
-        for own, its_id in tuple(self._waiting.items()):
+        for service_task, its_id in tuple(self._waiting.items()):
             if its_id == container_id:
-                self._release(own)
+                self._release(service_task)
 
-    async def _take_turn(self, own: ServiceTask) -> None:
+    async def _take_turn(self, service_task: ServiceTask) -> None:
         networks = self._host.networks
         if self._host.engine.state.value.problem or networks.is_stalled:
-            self._release(own)  # No task would finish its turn, and each needs its guards now.
+            self._release(
+                service_task
+            )  # No task would finish its turn, and each needs its guards now.
         elif networks.running and networks.running.is_catching_up:
             await asyncio.sleep(TURN_SECONDS)
         else:
-            self._release(own)
+            self._release(service_task)
             resuming = {TaskPhase.FINDING, TaskPhase.RESUMING}
-            await own.changes.until(lambda: own.phase not in resuming, TURN_SECONDS)
+            await service_task.changes.until(
+                lambda: service_task.phase not in resuming, TURN_SECONDS
+            )

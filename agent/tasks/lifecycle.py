@@ -16,48 +16,53 @@ from swarm.model import TaskState
 log = structlog.get_logger(component="tasks")
 
 
-async def run(own: ServiceTask) -> None:
+async def run(service_task: ServiceTask) -> None:
     """Run the task to its end, wait until the manager removes it, and delete it.
 
     Raises:
         ResumeAgainError: a new object must adopt the running container.
     """
     try:
-        if own.phase is TaskPhase.FINDING:
-            engine_guard = own.container.guard(lambda: own.should_stop)
+        if service_task.phase is TaskPhase.FINDING:
+            engine_guard = service_task.container.guard(lambda: service_task.should_stop)
             await first_of(
-                _live(own), engine_guard, guards.guard_start(own), guards.guard_holdups(own)
+                _live(service_task),
+                engine_guard,
+                guards.guard_start(service_task),
+                guards.guard_holdups(service_task),
             )
     except ContainerLostError as lost:
-        own.enter(TaskPhase.STRAY)
-        if own.reporter.state <= TaskState.RUNNING:  # Otherwise, only its clean-up waited.
-            await stopping.give_up(own, lost)
+        service_task.enter(TaskPhase.STRAY)
+        if service_task.reporter.state <= TaskState.RUNNING:  # Otherwise, only its clean-up waited.
+            await stopping.give_up(service_task, lost)
     except ResumeAgainError:
-        if not own.is_written_off:
+        if not service_task.is_written_off:
             raise
-    if own.is_stray:
-        own.enter(TaskPhase.STRAY)
-    if own.phase in {TaskPhase.STRAY, TaskPhase.AWAITING_ENGINE}:
-        await first_of(stopping.stop_stray(own), stopping.stop_held_up_stray(own))
-    own.enter(TaskPhase.ENDED)
-    await own.changes.until(lambda: own.assignment is None)
-    await stopping.delete(own)
+    if service_task.is_stray:
+        service_task.enter(TaskPhase.STRAY)
+    if service_task.phase in {TaskPhase.STRAY, TaskPhase.AWAITING_ENGINE}:
+        await first_of(stopping.stop_stray(service_task), stopping.stop_held_up_stray(service_task))
+    service_task.enter(TaskPhase.ENDED)
+    await service_task.changes.until(lambda: service_task.assignment is None)
+    await stopping.delete(service_task)
 
 
-async def _live(own: ServiceTask) -> None:
+async def _live(service_task: ServiceTask) -> None:
     try:
-        observed = await own.retry_while_serving(lambda: resuming.find_container(own))
+        observed = await service_task.retry_while_serving(
+            lambda: resuming.find_container(service_task)
+        )
         if observed is None or observed.state is State.CREATED:
-            await starting.start(own, observed)
+            await starting.start(service_task, observed)
         else:
-            await resuming.adopt(own, observed)
-        if own.phase not in WINDING_DOWN:
-            await own.retry_while_serving(lambda: serving.serve(own))
+            await resuming.adopt(service_task, observed)
+        if service_task.phase not in WINDING_DOWN:
+            await service_task.retry_while_serving(lambda: serving.serve(service_task))
     except (InvariantError, ContainerLostError, ResumeAgainError):
         raise
     except SwarmError as error:
-        log.warning("task.failed", task=own.task.id, reason=str(error))
-        await stopping.abandon(own, str(error))
+        log.warning("task.failed", task=service_task.task.id, reason=str(error))
+        await stopping.abandon(service_task, str(error))
     except Exception as error:  # a bug here must not end the other tasks
-        log.exception("task.crashed", task=own.task.id)
-        await stopping.abandon(own, f"internal error: {type(error).__name__}")
+        log.exception("task.crashed", task=service_task.task.id)
+        await stopping.abandon(service_task, f"internal error: {type(error).__name__}")

@@ -23,79 +23,79 @@ from swarm.util.backoff import Backoff
 log = structlog.get_logger(component="tasks")
 
 
-async def serve(own: ServiceTask) -> None:
+async def serve(service_task: ServiceTask) -> None:
     """Serve until the task ends, repeating the readiness checks after each restart."""
     while True:
         try:
-            if own.phase not in OFFLINE:
-                await own.unless_stopping(_become_healthy(own))
-            return await _finish(own)
+            if service_task.phase not in OFFLINE:
+                await service_task.unless_stopping(_become_healthy(service_task))
+            return await _finish(service_task)
         except ContainerRestartedError:
-            log.info("task.restarted", task=own.task.id)
+            log.info("task.restarted", task=service_task.task.id)
 
 
-async def _become_healthy(own: ServiceTask) -> None:
-    await first_of(own.container.healthy(), own.reporter.report_failing_checks())
-    own.reporter.note_health()
+async def _become_healthy(service_task: ServiceTask) -> None:
+    await first_of(service_task.container.healthy(), service_task.reporter.report_failing_checks())
+    service_task.reporter.note_health()
 
 
-async def _finish(own: ServiceTask) -> None:
+async def _finish(service_task: ServiceTask) -> None:
     """Serve until the command exits, becomes unhealthy, or is shut down by the manager."""
     problem = ""
-    ended: asyncio.Future[None] = asyncio.ensure_future(own.container.wait())
-    ended.add_done_callback(lambda _: own.changes.notify())
+    ended: asyncio.Future[None] = asyncio.ensure_future(service_task.container.wait())
+    ended.add_done_callback(lambda _: service_task.changes.notify())
     try:
-        is_over = own.changes.until(lambda: ended.done() or own.should_stop)
-        await first_of(is_over, _keep_announced(own, ended))
-        if not own.may_run:  # Its own outcome counts, even if it should stop by now.
-            await asyncio.wait((ended,), timeout=own.timing.retry)
+        is_over = service_task.changes.until(lambda: ended.done() or service_task.should_stop)
+        await first_of(is_over, _keep_announced(service_task, ended))
+        if not service_task.may_run:  # Its own outcome counts, even if it should stop by now.
+            await asyncio.wait((ended,), timeout=service_task.timing.retry)
         is_stopping = not ended.done()
         if ended.done():
             await ended
-        observed = own.container.observed
+        observed = service_task.container.observed
         unhealthy = observed is not None and observed.unhealthy and not observed.state.over
         if unhealthy:  # the command still runs
             ended = asyncio.get_running_loop().create_future()
         if is_stopping or unhealthy:
-            own.enter(TaskPhase.STOPPING)
-            with stopping.cleaning_up(own):
-                await own.backend.drain(ended)
-            problem = await stopping.stop(own)
+            service_task.enter(TaskPhase.STOPPING)
+            with stopping.cleaning_up(service_task):
+                await service_task.backend.drain(ended)
+            problem = await stopping.stop(service_task)
     finally:
         ended.cancel()
     if problem:
-        await stopping.end(own, TaskState.FAILED, problem)
+        await stopping.end(service_task, TaskState.FAILED, problem)
     elif is_stopping:
-        await stopping.end(own, TaskState.SHUTDOWN)
+        await stopping.end(service_task, TaskState.SHUTDOWN)
     elif unhealthy:
         output = observed.health_output if observed else ""
-        error = unhealthy_error(own.container.observed, output)
-        await stopping.end(own, TaskState.FAILED, error, TaskReason.UNHEALTHY)
+        error = unhealthy_error(service_task.container.observed, output)
+        await stopping.end(service_task, TaskState.FAILED, error, TaskReason.UNHEALTHY)
     else:
-        own.enter(TaskPhase.CLEANING_UP)
-        own.backend.withdraw()
-        own.report_container()
-        with stopping.cleaning_up(own):
-            await stopping.disconnect(own)
+        service_task.enter(TaskPhase.CLEANING_UP)
+        service_task.backend.withdraw()
+        service_task.report_container()
+        with stopping.cleaning_up(service_task):
+            await stopping.disconnect(service_task)
 
 
-async def _keep_announced(own: ServiceTask, ended: asyncio.Future[None]) -> None:
+async def _keep_announced(service_task: ServiceTask, ended: asyncio.Future[None]) -> None:
     """Announce the task, and then changes to its labels and sockets, until cancelled."""
-    if own.phase in OFFLINE:
-        await _networks_working(own)
+    if service_task.phase in OFFLINE:
+        await _networks_working(service_task)
         raise ResumeAgainError
-    await _announce(own, ended)
-    rechecks = Backoff(own.timing.poll, own.timing.recheck)
-    late_at = time.monotonic() + own.timing.portless
+    await _announce(service_task, ended)
+    rechecks = Backoff(service_task.timing.poll, service_task.timing.recheck)
+    late_at = time.monotonic() + service_task.timing.portless
     is_settled = False
     while True:
-        own.backend.announce_balancing()
-        await own.changes.changed(None if is_settled else rechecks.failed())
+        service_task.backend.announce_balancing()
+        await service_task.changes.changed(None if is_settled else rechecks.failed())
         is_late = time.monotonic() > late_at
-        is_settled = is_settled or await own.backend.check_sockets(is_late=is_late)
+        is_settled = is_settled or await service_task.backend.check_sockets(is_late=is_late)
 
 
-async def _announce(own: ServiceTask, ended: asyncio.Future[None]) -> None:
+async def _announce(service_task: ServiceTask, ended: asyncio.Future[None]) -> None:
     """Announce a healthy task's names, make it a backend once it listens, and report it.
 
     If the service's other tasks show that it is unlikely to listen, it is reported at once, so
@@ -104,42 +104,44 @@ async def _announce(own: ServiceTask, ended: asyncio.Future[None]) -> None:
     loop = asyncio.get_running_loop()
     began = loop.time()
     is_reported = False
-    is_health_reported = own.phase is TaskPhase.RUNNING
+    is_health_reported = service_task.phase is TaskPhase.RUNNING
 
     def is_well() -> bool:
-        observed = own.container.observed
-        is_ending = ended.done() or own.should_stop
+        observed = service_task.container.observed
+        is_ending = ended.done() or service_task.should_stop
         return not (is_ending or observed is None or observed.state.over or observed.unhealthy)
 
     # An engine removes the endpoints of a crashed command before it reports the crash.
-    is_new = own.backend.stage() in {Stage.STARTING, None} and overlays(own.task)
+    is_new = service_task.backend.stage() in {Stage.STARTING, None} and overlays(service_task.task)
     while is_new and is_well():
-        listens = await own.backend.check_listening()
-        if listens or own.backend.is_overdue(loop.time() - began):
+        listens = await service_task.backend.check_listening()
+        if listens or service_task.backend.is_overdue(loop.time() - began):
             if not listens:
-                await own.container.observe(patient=True)  # check that it is still running
-            await own.backend.check_ipv6()
+                await service_task.container.observe(patient=True)  # check that it is still running
+            await service_task.backend.check_ipv6()
             if is_well():
-                own.backend.announce_portless()
-                own.backend.set_stage(Stage.SERVING)
+                service_task.backend.announce_portless()
+                service_task.backend.set_stage(Stage.SERVING)
             break
-        if not is_reported and is_well() and own.backend.is_like_portless_peers():
-            own.backend.announce_portless()
-            own.enter(TaskPhase.RUNNING)
-            own.report_running()
+        if not is_reported and is_well() and service_task.backend.is_like_portless_peers():
+            service_task.backend.announce_portless()
+            service_task.enter(TaskPhase.RUNNING)
+            service_task.report_running()
             is_reported = True
-        is_slow = loop.time() - began >= own.timing.health_report
+        is_slow = loop.time() - began >= service_task.timing.health_report
         if is_slow and not (is_reported or is_health_reported) and is_well():
-            own.reporter.report(TaskState.STARTING)
+            service_task.reporter.report(TaskState.STARTING)
             is_health_reported = True
-        own.backend.announce_names()
-        await own.changes.changed(own.timing.poll)  # the kernel does not report a listen()
+        service_task.backend.announce_names()
+        await service_task.changes.changed(
+            service_task.timing.poll
+        )  # the kernel does not report a listen()
     if is_well() and not is_reported:
-        own.enter(TaskPhase.RUNNING)
-        own.report_running()
+        service_task.enter(TaskPhase.RUNNING)
+        service_task.report_running()
 
 
-async def _networks_working(own: ServiceTask) -> None:
-    networks = await own.networks.started()
+async def _networks_working(service_task: ServiceTask) -> None:
+    networks = await service_task.networks.started()
     while networks.is_stalled:
         await next_poll(STALL_POLL)

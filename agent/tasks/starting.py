@@ -19,104 +19,106 @@ from swarm.model import TaskState
 log = structlog.get_logger(component="tasks")
 
 
-async def start(own: ServiceTask, leftover: Observed | None) -> None:
+async def start(service_task: ServiceTask, leftover: Observed | None) -> None:
     """Start a new container, or end the task. ``leftover`` is one that has never started."""
-    own.enter(TaskPhase.PREPARING)
-    state = own.task.status.state
+    service_task.enter(TaskPhase.PREPARING)
+    state = service_task.task.status.state
     if TaskState.STARTING <= state < TaskState.COMPLETE:
         await stopping.end_unstarted(
-            own, TaskState.FAILED, explain_absence(own.task.status, leftover)
+            service_task, TaskState.FAILED, explain_absence(service_task.task.status, leftover)
         )
         return
-    if own.networks.running is None:
-        await own.unless_stopping(own.networks.started())
+    if service_task.networks.running is None:
+        await service_task.unless_stopping(service_task.networks.started())
     if leftover is not None:
-        await stopping.delete_container(own)  # an earlier agent may have left it half set up
+        await stopping.delete_container(
+            service_task
+        )  # an earlier agent may have left it half set up
     if state >= TaskState.COMPLETE:
-        own.enter(TaskPhase.ENDED)
+        service_task.enter(TaskPhase.ENDED)
         return
-    if not own.should_stop and not await _prepare(own):
+    if not service_task.should_stop and not await _prepare(service_task):
         return
-    await own.changes.until(
-        lambda: own.task.desired_state >= TaskState.RUNNING or own.is_written_off
+    await service_task.changes.until(
+        lambda: service_task.task.desired_state >= TaskState.RUNNING or service_task.is_written_off
     )
     try:
-        await own.unless_stopping(_await_turn(own))
-        await _launch(own)
+        await service_task.unless_stopping(_await_turn(service_task))
+        await _launch(service_task)
     finally:
-        own.starts.release(own.task.id)
+        service_task.starts.release(service_task.task.id)
 
 
-async def _prepare(own: ServiceTask) -> bool:
+async def _prepare(service_task: ServiceTask) -> bool:
     """Pull the image and create the container, or reject the task and return False."""
-    own.reporter.report(TaskState.ACCEPTED)
+    service_task.reporter.report(TaskState.ACCEPTED)
     try:
-        own.reporter.report(TaskState.PREPARING)
-        if not await own.unless_stopping(own.container.fetch()):
+        service_task.reporter.report(TaskState.PREPARING)
+        if not await service_task.unless_stopping(service_task.container.fetch()):
             return True
-        if await first_of(own.container.create(), _guard_creation(own)) == 1:
+        if await first_of(service_task.container.create(), _guard_creation(service_task)) == 1:
             return True
     except SwarmError as error:
-        await _reject(own, error)
+        await _reject(service_task, error)
         return False
-    observed = own.container.observed
-    own.reporter.warnings = list(observed.warnings) if observed else []
-    for warning in own.reporter.warnings:
-        log.warning("task.engine_warning", task=own.task.id, text=warning)
-    own.reporter.report(TaskState.READY)
+    observed = service_task.container.observed
+    service_task.reporter.warnings = list(observed.warnings) if observed else []
+    for warning in service_task.reporter.warnings:
+        log.warning("task.engine_warning", task=service_task.task.id, text=warning)
+    service_task.reporter.report(TaskState.READY)
     return True
 
 
-async def _guard_creation(own: ServiceTask) -> None:
+async def _guard_creation(service_task: ServiceTask) -> None:
     """Report a slow creation, and return once it delays a stop.
 
     If the engine creates the container after all, it is deleted with its task or as a stray.
     """
-    await asyncio.sleep(own.timing.patience)
-    own.reporter.report_wait(
-        f"the engine has not created container {own.name} yet,"
+    await asyncio.sleep(service_task.timing.patience)
+    service_task.reporter.report_wait(
+        f"the engine has not created container {service_task.name} yet,"
         " probably because of a slow volume or disk"
     )
-    await own.changes.until(lambda: own.should_stop)
+    await service_task.changes.until(lambda: service_task.should_stop)
 
 
-async def _await_turn(own: ServiceTask) -> None:
+async def _await_turn(service_task: ServiceTask) -> None:
     """Take a place in the start limit, without holding it while waiting for strays."""
     while True:
-        await _strays_stopped(own)
-        await own.starts.acquire(own.task.id)
-        if not own.strays():
+        await _strays_stopped(service_task)
+        await service_task.starts.acquire(service_task.task.id)
+        if not service_task.strays():
             return
-        own.starts.release(own.task.id)
+        service_task.starts.release(service_task.task.id)
 
 
-async def _strays_stopped(own: ServiceTask) -> None:
+async def _strays_stopped(service_task: ServiceTask) -> None:
     """Wait for the service's strays, which would use the same volumes and host ports."""
-    while strays := own.strays():
-        own.reporter.report_wait(await strays[0].make_way(own.task))
+    while strays := service_task.strays():
+        service_task.reporter.report_wait(await strays[0].make_way(service_task.task))
 
 
-async def _launch(own: ServiceTask) -> None:
+async def _launch(service_task: ServiceTask) -> None:
     """Connect and start the prepared container, or end the task."""
-    if own.should_stop:
-        await stopping.end_unstarted(own, TaskState.SHUTDOWN)
+    if service_task.should_stop:
+        await stopping.end_unstarted(service_task, TaskState.SHUTDOWN)
         return
     try:
-        await own.networks.require().clients.add_task(own.task)
-        await own.container.connect()
+        await service_task.networks.require().clients.add_task(service_task.task)
+        await service_task.container.connect()
     except SwarmError as error:
-        await _reject(own, error)
+        await _reject(service_task, error)
         return
-    own.reporter.report(TaskState.STARTING)
+    service_task.reporter.report(TaskState.STARTING)
     try:
-        await own.container.start()
+        await service_task.container.start()
     except CommandError as error:
-        await stopping.end(own, TaskState.FAILED, str(error))
+        await stopping.end(service_task, TaskState.FAILED, str(error))
         return
-    own.reporter.note_start()
-    own.enter(TaskPhase.STARTING)
+    service_task.reporter.note_start()
+    service_task.enter(TaskPhase.STARTING)
 
 
-async def _reject(own: ServiceTask, error: SwarmError) -> None:
-    log.warning("task.rejected", task=own.task.id, reason=str(error))
-    await stopping.end_unstarted(own, TaskState.REJECTED, str(error))
+async def _reject(service_task: ServiceTask, error: SwarmError) -> None:
+    log.warning("task.rejected", task=service_task.task.id, reason=str(error))
+    await stopping.end_unstarted(service_task, TaskState.REJECTED, str(error))

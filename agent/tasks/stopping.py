@@ -26,213 +26,225 @@ STOP_ATTEMPTS: Final = 2
 log = structlog.get_logger(component="tasks")
 
 
-async def stop(own: ServiceTask, *, has_engine: bool = True) -> str:
+async def stop(service_task: ServiceTask, *, has_engine: bool = True) -> str:
     """Stop the command. Every stop of a task by the daemon goes through here.
 
     If the engine is lost or refuses, the process is signalled directly, so that it does not
     run beside its replacement. Return what went wrong, or an empty string.
     """
-    own.backend.set_stage(Stage.DRAINING)
+    service_task.backend.set_stage(Stage.DRAINING)
     refusal = ""
     for _ in range(STOP_ATTEMPTS if has_engine else 0):
         try:
-            await own.stop_signal.stop(own.container, _grace(own))
+            await service_task.stop_signal.stop(service_task.container, _grace(service_task))
         except SwarmError as error:
-            log.warning("task.leftover", task=own.task.id, reason=str(error))
+            log.warning("task.leftover", task=service_task.task.id, reason=str(error))
             refusal = str(error)
-        if not own.may_run:
+        if not service_task.may_run:
             return refusal
-    with cleaning_up(own):
-        if await own.stop_signal.stop_directly(own.container, _grace(own)):
+    with cleaning_up(service_task):
+        if await service_task.stop_signal.stop_directly(
+            service_task.container, _grace(service_task)
+        ):
             return refusal
     return refusal or "the container was killed and disconnected, but has not exited yet"
 
 
-def _grace(own: ServiceTask) -> float:
-    observed = own.container.observed
-    is_spec_known = own.task.spec.container is not None
+def _grace(service_task: ServiceTask) -> float:
+    observed = service_task.container.observed
+    is_spec_known = service_task.task.spec.container is not None
     if not is_spec_known and observed is not None and observed.stop_grace is not None:
         return observed.stop_grace
-    return stop_grace_of(own.task, own.timing.grace)
+    return stop_grace_of(service_task.task, service_task.timing.grace)
 
 
-async def abandon(own: ServiceTask, reason: str) -> None:
+async def abandon(service_task: ServiceTask, reason: str) -> None:
     """Stop the container after an error in the agent or engine, and mark the task failed.
 
     The report follows the stop, because it makes the managers start a replacement.
     """
-    own.enter(TaskPhase.STOPPING)
-    await stop(own)
-    await end(own, TaskState.FAILED, reason)
+    service_task.enter(TaskPhase.STOPPING)
+    await stop(service_task)
+    await end(service_task, TaskState.FAILED, reason)
 
 
 async def end(
-    own: ServiceTask, state: TaskState, err: str = "", reason: TaskReason = TaskReason.NONE
+    service_task: ServiceTask, state: TaskState, err: str = "", reason: TaskReason = TaskReason.NONE
 ) -> None:
     """Report the end of a task whose command no longer runs, and then disconnect it.
 
     The report comes first, because the clean-up needs the data plane, which may be stalled.
     """
-    own.enter(TaskPhase.CLEANING_UP)
-    own.backend.withdraw()
-    own.reporter.report(state, err, reason=reason)
-    with cleaning_up(own):
-        await disconnect(own)
+    service_task.enter(TaskPhase.CLEANING_UP)
+    service_task.backend.withdraw()
+    service_task.reporter.report(state, err, reason=reason)
+    with cleaning_up(service_task):
+        await disconnect(service_task)
 
 
-async def end_unstarted(own: ServiceTask, state: TaskState, err: str = "") -> None:
+async def end_unstarted(service_task: ServiceTask, state: TaskState, err: str = "") -> None:
     """Report the end of a task whose command has never run, and then delete its container."""
-    own.enter(TaskPhase.ENDED)
-    own.backend.withdraw()
-    own.reporter.report(state, err, has_container=False)
-    await own.networks.started()
-    with cleaning_up(own):
-        await delete_container(own)
+    service_task.enter(TaskPhase.ENDED)
+    service_task.backend.withdraw()
+    service_task.reporter.report(state, err, has_container=False)
+    await service_task.networks.started()
+    with cleaning_up(service_task):
+        await delete_container(service_task)
 
 
-async def give_up(own: ServiceTask, lost: ContainerLostError) -> None:
+async def give_up(service_task: ServiceTask, lost: ContainerLostError) -> None:
     """End a task without its engine, so that it is replaced like one on a node that is down.
 
     No restart attempt is used up, unless its health check has failed.
     """
     reason = str(lost)
-    log.warning("task.lost", task=own.task.id, reason=reason)
-    has_ended = own.holdup is not None and own.holdup.has_ended
-    if own.should_stop and not has_ended:
-        with cleaning_up(own):
-            await own.backend.drain(asyncio.get_running_loop().create_future())
-    if problem := await stop(own, has_engine=False):
+    log.warning("task.lost", task=service_task.task.id, reason=reason)
+    has_ended = service_task.holdup is not None and service_task.holdup.has_ended
+    if service_task.should_stop and not has_ended:
+        with cleaning_up(service_task):
+            await service_task.backend.drain(asyncio.get_running_loop().create_future())
+    if problem := await stop(service_task, has_engine=False):
         reason += f"; {problem}"
-    own.backend.withdraw()
-    observed = own.container.observed
-    if own.holdup and observed and observed.unhealthy and not own.should_stop:
+    service_task.backend.withdraw()
+    observed = service_task.container.observed
+    if service_task.holdup and observed and observed.unhealthy and not service_task.should_stop:
         state, why = TaskState.FAILED, TaskReason.UNHEALTHY
         reason = unhealthy_error(observed, f"{observed.health_output}\n{reason}".strip())
     elif isinstance(lost, UnreportedExitError):
         state, why = TaskState.SHUTDOWN, TaskReason.EXITED_UNATTENDED
     else:
         state, why = TaskState.SHUTDOWN, TaskReason.NONE
-    own.reporter.report(state, reason, reason=why, has_process=bool(problem))
-    with cleaning_up(own):
-        await own.backend.detach()  # its addresses go to other tasks
+    service_task.reporter.report(state, reason, reason=why, has_process=bool(problem))
+    with cleaning_up(service_task):
+        await service_task.backend.detach()  # its addresses go to other tasks
     if has_ended and not problem:
-        own.enter(TaskPhase.AWAITING_ENGINE)
+        service_task.enter(TaskPhase.AWAITING_ENGINE)
 
 
-async def stop_stray(own: ServiceTask) -> None:
+async def stop_stray(service_task: ServiceTask) -> None:
     """Stop the container of a task that was given up, as soon as its runtime responds."""
-    own.backend.set_stage(Stage.DRAINING)
+    service_task.backend.set_stage(Stage.DRAINING)
     while True:
         try:
-            await _stop_found_container(own)
+            await _stop_found_container(service_task)
             break
         except ContainerLostError:
-            await _stop_stray_directly(own)
-    with cleaning_up(own):
-        await disconnect(own)
+            await _stop_stray_directly(service_task)
+    with cleaning_up(service_task):
+        await disconnect(service_task)
 
 
-async def stop_held_up_stray(own: ServiceTask) -> None:
+async def stop_held_up_stray(service_task: ServiceTask) -> None:
     """Stop a stray's process whenever its engine is held up, until cancelled."""
-    async with contextlib.aclosing(own.container.holdups()) as holdups:
+    async with contextlib.aclosing(service_task.container.holdups()) as holdups:
         async for holdup in holdups:
-            own.holdup = holdup
-            own.changes.notify()
-            may_run = own.phase is TaskPhase.STRAY and not own.may_start_late
+            service_task.holdup = holdup
+            service_task.changes.notify()
+            may_run = service_task.phase is TaskPhase.STRAY and not service_task.may_start_late
             if holdup is not None and may_run:
-                await _stop_stray_directly(own)
+                await _stop_stray_directly(service_task)
 
 
-async def _stop_stray_directly(own: ServiceTask) -> None:
-    if not await stop(own, has_engine=False):
-        own.backend.withdraw()
-        with cleaning_up(own):
-            await own.backend.detach()
-        own.enter(TaskPhase.AWAITING_ENGINE)
+async def _stop_stray_directly(service_task: ServiceTask) -> None:
+    if not await stop(service_task, has_engine=False):
+        service_task.backend.withdraw()
+        with cleaning_up(service_task):
+            await service_task.backend.detach()
+        service_task.enter(TaskPhase.AWAITING_ENGINE)
 
 
-async def _stop_found_container(own: ServiceTask) -> None:
+async def _stop_found_container(service_task: ServiceTask) -> None:
     """Inspect the container, and make sure that it neither runs nor starts."""
     try:
-        observed = await own.container.observe(patient=True)
+        observed = await service_task.container.observe(patient=True)
         if observed is not None and observed.state is State.CREATED:
-            await delete_container(own)
+            await delete_container(service_task)
         elif observed is not None and not observed.state.over:
-            await stop(own)
-            if own.phase is TaskPhase.AWAITING_ENGINE:  # Its process had ended before this stop.
-                await _report_exit_code(own)
+            await stop(service_task)
+            if (
+                service_task.phase is TaskPhase.AWAITING_ENGINE
+            ):  # Its process had ended before this stop.
+                await _report_exit_code(service_task)
         elif observed is not None:
-            await _report_exit_code(own)
+            await _report_exit_code(service_task)
     except SwarmError as error:
-        log.warning("task.leftover", task=own.task.id, reason=str(error))
-        await stop(own)
+        log.warning("task.leftover", task=service_task.task.id, reason=str(error))
+        await stop(service_task)
 
 
-async def _report_exit_code(own: ServiceTask) -> None:
+async def _report_exit_code(service_task: ServiceTask) -> None:
     """Add the outcome to an exit that was reported without it, unless it was a stop."""
-    is_unattended = own.reporter.reason is TaskReason.EXITED_UNATTENDED
-    if is_unattended and not own.stop_signal.was_sent:
+    is_unattended = service_task.reporter.reason is TaskReason.EXITED_UNATTENDED
+    if is_unattended and not service_task.stop_signal.was_sent:
         with contextlib.suppress(ContainerLostError):
-            await own.container.check_exit()
-            own.report_container()
+            await service_task.container.check_exit()
+            service_task.report_container()
 
 
-async def stop_for_leave(own: ServiceTask) -> None:
+async def stop_for_leave(service_task: ServiceTask) -> None:
     """Drain and stop the task after its run was cancelled, with or without its engine."""
-    if own.phase in STOPPED:
+    if service_task.phase in STOPPED:
         return
-    own.stop_signal.resume()
-    if own.may_run and not own.stop_signal.was_sent:
-        with cleaning_up(own):
-            await own.backend.drain(asyncio.get_running_loop().create_future())
+    service_task.stop_signal.resume()
+    if service_task.may_run and not service_task.stop_signal.was_sent:
+        with cleaning_up(service_task):
+            await service_task.backend.drain(asyncio.get_running_loop().create_future())
     has_stopped = False
     with contextlib.suppress(ContainerLostError, ResumeAgainError):
-        engine_guard = own.container.guard(lambda: True)
-        has_stopped = await first_of(_stop_found_container(own), engine_guard, _held_up(own)) == 0
-    problem = "" if has_stopped else await stop(own, has_engine=False)
-    own.backend.withdraw()
-    if own.session.task(own.task.id) is None or own.reporter.state > TaskState.RUNNING:
+        engine_guard = service_task.container.guard(lambda: True)
+        has_stopped = (
+            await first_of(
+                _stop_found_container(service_task), engine_guard, _held_up(service_task)
+            )
+            == 0
+        )
+    problem = "" if has_stopped else await stop(service_task, has_engine=False)
+    service_task.backend.withdraw()
+    if (
+        service_task.session.task(service_task.task.id) is None
+        or service_task.reporter.state > TaskState.RUNNING
+    ):
         return
-    if has_stopped and own.container.observed and not own.may_run:
-        own.stop_signal.resume()
-        own.report_container()  # It may have finished before it was signalled.
+    if has_stopped and service_task.container.observed and not service_task.may_run:
+        service_task.stop_signal.resume()
+        service_task.report_container()  # It may have finished before it was signalled.
     else:
-        own.reporter.report(TaskState.SHUTDOWN, problem, has_process=bool(problem))
+        service_task.reporter.report(TaskState.SHUTDOWN, problem, has_process=bool(problem))
 
 
-async def _held_up(own: ServiceTask) -> None:
+async def _held_up(service_task: ServiceTask) -> None:
     """Wait for the next holdup."""
-    async with contextlib.aclosing(own.container.holdups()) as holdups:
+    async with contextlib.aclosing(service_task.container.holdups()) as holdups:
         async for holdup in holdups:
             if holdup is not None:
                 return
 
 
-async def disconnect(own: ServiceTask) -> None:
+async def disconnect(service_task: ServiceTask) -> None:
     """Release the network resources of an exited container, but keep its log."""
-    await own.networks.started()
-    own.backend.withdraw()
-    await own.backend.detach()
-    await own.container.disconnect()
+    await service_task.networks.started()
+    service_task.backend.withdraw()
+    await service_task.backend.detach()
+    await service_task.container.disconnect()
 
 
-async def delete(own: ServiceTask) -> None:
+async def delete(service_task: ServiceTask) -> None:
     """Delete the task's container and endpoints, and stop reporting it."""
-    with cleaning_up(own):
-        await delete_container(own)
-    own.session.forget(own.task.id)
+    with cleaning_up(service_task):
+        await delete_container(service_task)
+    service_task.session.forget(service_task.task.id)
 
 
-async def delete_container(own: ServiceTask) -> None:
-    await own.backend.detach()
-    await own.container.remove()
-    own.backend.withdraw()
+async def delete_container(service_task: ServiceTask) -> None:
+    await service_task.backend.detach()
+    await service_task.container.remove()
+    service_task.backend.withdraw()
 
 
 @contextlib.contextmanager
-def cleaning_up(own: ServiceTask) -> Iterator[None]:
+def cleaning_up(service_task: ServiceTask) -> Iterator[None]:
     """Log and suppress cleanup errors, so that the task still reaches its next state."""
     try:
         yield
     except SwarmError as error:
-        log.warning("task.leftover", task=own.task.id, reason=str(error))
+        log.warning("task.leftover", task=service_task.task.id, reason=str(error))
