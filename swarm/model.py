@@ -864,6 +864,8 @@ class Task:
     job_iteration: Version | None = None
     volumes: tuple[bytes, ...] = ()
     slot_state: SlotState | None = None
+    is_monitored: bool = False
+    """An update in progress would count its failure. This is set in assignments, never stored."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

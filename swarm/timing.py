@@ -147,7 +147,8 @@ GOSSIP_RECOVERY: Final = 20.0
 RETURN_HOLD: Final = 5.0
 """Time for which the backends of a peer that has returned to gossip remain a fallback.
 
-It covers the peer's withdrawal of tasks that have ended, or were replaced, in its absence.
+It covers the peer's withdrawal of tasks that have ended, or were replaced, in its absence. It also
+limits how long that peer puts off taking over its tasks.
 """
 
 CUT_OFF_AFTER: Final = 5.0

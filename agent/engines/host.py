@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import shutil
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from agent.engines.busy import BusyContainers
+from agent.engines.busy import BusyContainers, skipping_busy
 from agent.engines.detect import DOCKER, PODMAN, Event, find_engine
 from agent.engines.parts import ENGINE_PARTS, EngineParts
 from agent.lifecycle.supervision import first_of
@@ -174,15 +175,26 @@ class HostEngine:
         """Send an Engine API request. Raise UnavailableError or EngineError if it fails."""
         return await (await self.require()).api.call(method, path, body, **options)
 
-    async def is_unhealthy(self, container_id: str) -> bool | None:
-        """Return whether a container's health check has failed, or None if it has no check."""
-        path = f"/containers/{container_id}/json"
-        description = await self.busy.unless_busy(container_id, lambda: self.call("GET", path))
+    async def unhealthy(self, container_ids: Collection[str]) -> set[str]:
+        """Return those of some containers whose health check has failed.
+
+        The list needs no container's lock, and takes one request however many there are.
+        """
+        query = {"filters": json.dumps({"health": ["unhealthy"]})}
+        listed = await self.call("GET", "/containers/json", query=query)
+        failed = {container["Id"] for container in listed}.intersection(container_ids)
         # Imported lazily, so that hosts without an engine never load the HTTP library.
         from agent.engines.health import Health
 
-        health = Health(description)
-        return health.has_failed if health.command else None
+        async def confirm(container_id: str) -> None:
+            """Docker also calls a container unhealthy after a pause, until its next check."""
+            path = f"/containers/{container_id}/json"
+            description = await self.busy.unless_busy(container_id, lambda: self.call("GET", path))
+            if not Health(description).has_failed:
+                failed.remove(container_id)
+
+        await skipping_busy(confirm, sorted(failed))
+        return failed
 
     async def docker(self, path: Path) -> Docker:
         """Return the Docker client for a socket path, without contacting the engine.

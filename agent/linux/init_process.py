@@ -63,6 +63,19 @@ class InitProcess:
         _, outermost = min(candidates)  # the container may run containers of its own
         return cls.open(outermost, container_id)
 
+    @classmethod
+    def is_gone(cls, path: Path, container_id: str) -> bool:
+        """Return whether the process that Docker expects at a path in /proc has ended. This blocks.
+
+        A missing process proves nothing to a daemon that cannot see Docker's processes at all.
+        """
+        if path.exists():
+            return False
+        if process := cls.find(container_id):
+            process.close()
+            return False
+        return any(map(_is_dockerd, path.parent.glob("[0-9]*")))
+
     def close(self) -> None:
         os.close(self._directory)
 
@@ -125,6 +138,12 @@ class InitProcess:
         descriptor = os.open(name, os.O_RDONLY, dir_fd=self._directory)
         with os.fdopen(descriptor, "rb") as file:
             return file.read().decode(errors="replace")
+
+
+def _is_dockerd(process: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return (process / "comm").read_bytes() == b"dockerd\n"
+    return False
 
 
 def signal_number(name: str) -> int:

@@ -13,6 +13,7 @@ from agent.dataplane import Dataplane
 from agent.dataplane.takeover import CONTAINERS_PER_STEP
 from agent.networks.networks import Networks
 from agent.networks.operations import Operations
+from swarm.timing import RETURN_HOLD
 
 MAX_YIELD: Final = 0.5
 """Seconds for which each step waits for requests to end, so that they cannot starve it."""
@@ -20,8 +21,11 @@ MAX_YIELD: Final = 0.5
 LULL: Final = 2.0
 """Seconds without a request, after which those that the restart has held up count as served."""
 
-MAX_HEAD_START: Final = 10.0
-"""Seconds for which these requests may delay the first step."""
+MAX_HEAD_START: Final = RETURN_HOLD
+"""Seconds after the return to gossip for which these requests may delay the first step.
+
+A node puts off its own work only for as long as its peers prefer other backends.
+"""
 
 log = structlog.get_logger(component="networks")
 
@@ -54,9 +58,9 @@ class BackgroundTakeover:
         """
         await self._local.restored.wait()
         if self._networks.is_catching_up:
+            await self._local.may_announce.wait()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(MAX_HEAD_START):
-                    await self._local.may_announce.wait()
                     await self._operations.lull(LULL)
             self._local.caught_up.set()
 

@@ -24,8 +24,11 @@ from agent.runtime.watcher import ContainerWatcher
 from agent.session.service import Session
 from swarm.model import TaskState
 
-MANAGER_WAIT: Final = 3.0
-"""Seconds for which a restarted agent delays gossip, to learn which of its tasks are wanted."""
+REVIEW_WAIT: Final = 3.0
+"""Seconds for which a new agent delays gossip, to learn which tasks are wanted and healthy."""
+
+HEALTH_INTERVAL: Final = 2.0
+"""Seconds between checks of these containers' health."""
 
 REVIEW_INTERVAL: Final = 1.0
 """Seconds between checks of whether these containers have exited or been replaced."""
@@ -64,8 +67,12 @@ class UnconfirmedEndpoints:
         session = self._session
         async with asyncio.TaskGroup() as group:
             if self._of_tasks():
-                group.create_task(self._follow_health())
-                await session.changes.until(lambda: session.has_all_tasks, MANAGER_WAIT)
+                health_checked = asyncio.Event()
+                group.create_task(self._follow_health(health_checked))
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(REVIEW_WAIT):
+                        await session.changes.until(lambda: session.has_all_tasks)
+                        await health_checked.wait()
                 self._review_tasks()
             self._networks.local.may_announce.set()
             while True:
@@ -76,9 +83,14 @@ class UnconfirmedEndpoints:
                 await self._follow_session(max(REVIEW_INTERVAL, count / MAX_REVIEW_RATE))
                 await self._check_processes()
 
-    async def _follow_health(self) -> None:
-        await self._networks.local.caught_up.wait()  # This inspects every container.
-        await self._watcher.follow_health(self._containers_in_engine)
+    async def _follow_health(self, checked: asyncio.Event) -> None:
+        """Review the tasks after each check of their health, until all are confirmed."""
+        while containers := self._containers_in_engine():
+            await self._watcher.check_health(containers)
+            self._review_tasks()
+            checked.set()
+            await asyncio.sleep(HEALTH_INTERVAL)
+        checked.set()
 
     async def _follow_session(self, seconds: float) -> None:
         """Review the tasks after each of the managers' updates, for some time."""
@@ -92,7 +104,8 @@ class UnconfirmedEndpoints:
         return self._networks.local.index.select(self._networks.store.unconfirmed)
 
     def _containers_in_engine(self) -> set[str]:
-        return {own.container_id for own in self._of_tasks() if own.owner.is_foreign}
+        running = (own for own in self._of_tasks() if own.netns not in self._ended)
+        return {own.container_id for own in running if own.owner.is_foreign}
 
     def _standalone(self) -> list[Attachment]:
         standalone = self._networks.local.index.by_kind[NetnsOwner.DOCKER, True]

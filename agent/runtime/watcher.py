@@ -20,9 +20,6 @@ from agent.linux.init_process import InitProcess
 from agent.watched import Changes, seconds_to_next_poll
 from swarm.errors import SwarmError
 
-HEALTH_INTERVAL: Final = 2.0
-"""Seconds before each round of health inspections. The first should end before gossip starts."""
-
 LOOK_INTERVAL: Final = 15.0
 """Seconds between two looks at the tracked processes that have exited, or have no pidfd."""
 
@@ -48,14 +45,14 @@ class WatchedEngine(Protocol):
 
     async def down(self) -> None: ...
 
-    async def is_unhealthy(self, container_id: str) -> bool | None: ...
+    async def unhealthy(self, container_ids: Collection[str]) -> set[str]: ...
 
 
 class ContainerWatcher:
     """Watches the processes of containers, and the health of those that no task follows.
 
     Attributes:
-        unhealthy: the IDs of the containers that :meth:`follow_health` has found unhealthy.
+        unhealthy: the IDs of the containers that :meth:`check_health` has found unhealthy.
     """
 
     def __init__(
@@ -68,7 +65,7 @@ class ContainerWatcher:
         self._engine = engine
         self._processes = processes
         self._find_empty = find_empty
-        self._tracked: dict[str, InitProcess] = {}
+        self._tracked: dict[str, InitProcess | None] = {}  # None: it had ended already
         self._pidfds: dict[str, int] = {}  # of the tracked processes that are not polled
         self._polled: set[str] = set()
         self._next_look: asyncio.TimerHandle | None = None
@@ -77,10 +74,10 @@ class ContainerWatcher:
 
     def condition(self, container_id: str) -> Condition:
         """Return the condition of a container that was passed to :meth:`track` or :meth:`find`."""
-        process = self._tracked.get(container_id)
-        if process is None:
+        if container_id not in self._tracked:
             return Condition.UNKNOWN
-        return Condition.ENDED if process.has_ended() else Condition.RUNNING
+        process = self._tracked[container_id]
+        return Condition.ENDED if process is None or process.has_ended() else Condition.RUNNING
 
     async def ended(self, containers: Mapping[str, str]) -> set[str]:
         """Return the network namespaces whose container has ended, tracked or not.
@@ -96,22 +93,26 @@ class ContainerWatcher:
                 ended.add(netns)
         return ended
 
-    def track(self, container_id: str, directory: Path) -> None:
-        """Track a container's init process, given its directory in ``/proc``."""
-        if self.condition(container_id) is not Condition.RUNNING:  # It may have been restarted.
-            self._keep(container_id, self._processes.open(directory, container_id))
+    async def track(self, container_id: str, directory: Path) -> None:
+        """Track a container's init process, given its expected directory in ``/proc``."""
+        if self.condition(container_id) is Condition.RUNNING:
+            return
+        if process := self._processes.open(directory, container_id):  # It may have been restarted.
+            self._keep(container_id, process)
+        elif await asyncio.to_thread(self._processes.is_gone, directory, container_id):
+            self._keep(container_id, None)
 
     async def find(self, container_id: str) -> None:
-        """Search for a container's init process and track it, unless it is known."""
-        if self.condition(container_id) is Condition.UNKNOWN:
-            self._keep(container_id, await asyncio.to_thread(self._processes.find, container_id))
+        """Search for a container's init process and track it, unless a running one is known."""
+        if self.condition(container_id) is Condition.RUNNING:
+            return
+        if process := await asyncio.to_thread(self._processes.find, container_id):
+            self._keep(container_id, process)
 
     def _keep(self, container_id: str, process: InitProcess | None) -> None:
-        if process is None:
-            return
         self.forget(container_id)
         self._tracked[container_id] = process
-        pidfd = process.open_pidfd()
+        pidfd = None if process is None else process.open_pidfd()
         if pidfd is None:
             self._poll(container_id)
         else:
@@ -146,7 +147,7 @@ class ContainerWatcher:
 
     def _look(self) -> None:
         """Look at the polled processes. While they all run, this wakes no task."""
-        self._found_ended = {id_ for id_ in self._polled if self._tracked[id_].has_ended()}
+        self._found_ended = {id_ for id_ in self._polled if self.condition(id_) is Condition.ENDED}
         if self._found_ended:
             self._findings.notify()
         self._next_look = None
@@ -161,21 +162,12 @@ class ContainerWatcher:
         """Wait until the engine can no longer report exits."""
         await (self._engine.down() if self._engine else asyncio.Event().wait())
 
-    async def follow_health(self, containers: Callable[[], set[str]]) -> None:
-        """Keep :attr:`unhealthy` current until none of ``containers`` has a health check."""
-        without_check: set[str] = set()
-        while self._engine is not None and containers() - without_check:
-            await asyncio.sleep(HEALTH_INTERVAL)
-            for container_id in sorted(containers() - without_check):
-                try:
-                    is_unhealthy = await self._engine.is_unhealthy(container_id)
-                except SwarmError as error:  # The last result stands. The node reports an outage.
-                    log.debug("container.unreadable", container=container_id, reason=str(error))
-                    continue
-                if is_unhealthy is None:
-                    without_check.add(container_id)
-                elif is_unhealthy:
-                    self.unhealthy.add(container_id)
-                else:
-                    self.unhealthy.discard(container_id)
-        self.unhealthy.clear()
+    async def check_health(self, container_ids: Collection[str]) -> None:
+        """Find out which of some containers are :attr:`unhealthy`."""
+        if self._engine is None or not container_ids:
+            self.unhealthy = set()
+            return
+        try:
+            self.unhealthy = await self._engine.unhealthy(container_ids)
+        except SwarmError as error:  # The last result stands. The node reports an outage.
+            log.debug("containers.unreadable", reason=str(error))

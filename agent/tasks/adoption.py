@@ -9,7 +9,7 @@ the task's anonymous volumes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, Final
@@ -83,8 +83,8 @@ class AdoptedContainer(ImageContainer):
                 self._postponed.set()
         await self._delete_spare()
 
-    async def guard(self, should_stop: Callable[[], bool]) -> None:
-        await first_of(super().guard(should_stop), self._await_replacement())
+    async def attend(self) -> None:
+        await first_of(super().attend(), self._await_replacement())
         raise ResumeAgainError
 
     async def _await_replacement(self) -> None:

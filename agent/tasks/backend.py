@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import cached_property
 
 import structlog
@@ -204,14 +204,15 @@ class Backend:
 
     def withdraw(self) -> None:
         """Stop announcing the task, and free its host ports for a replacement on this node."""
-        self.withdraw_endpoints()
-        if self._current.running:
-            self._networks.clients.remove_task(self._task().id)
-
-    def withdraw_endpoints(self) -> None:
-        """Stop announcing the endpoints of a process that has ended. A restart gets new ones."""
         if self._current.running:
             self._networks.detacher.withdraw(self.attachments())
+            self._networks.clients.remove_task(self._task().id)
+
+    def withdraw_endpoints(self, endpoint_ids: Collection[str]) -> None:
+        """Stop announcing the endpoints of a run that has ended. A restart gets new ones."""
+        if endpoint_ids and self._current.running:
+            ended = [each for each in self.attachments() if each.endpoint_id in endpoint_ids]
+            self._networks.detacher.withdraw(ended)
 
     async def detach(self) -> None:
         """Remove the task's endpoints. If the networks have not started, this does nothing."""

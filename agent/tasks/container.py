@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
@@ -10,19 +9,20 @@ from typing import Protocol
 from agent.runtime.logs import LogLine
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
-from swarm.model import PortConfig
+from agent.tasks.silence import Holdup, Outage
+from swarm.model import PortConfig, TaskReason
 
 
 class ContainerLostError(Exception):
     """Raised when a container is lost because its engine, host or data plane has failed.
 
     The container has either been stopped or can no longer be observed. This does not count as a
-    failure of the task.
+    failure of the task, unless the ``reason`` says so.
     """
 
-
-class UnreportedExitError(ContainerLostError):
-    """Raised when a command has exited by itself, and its engine has not said how yet."""
+    def __init__(self, text: str, reason: TaskReason = TaskReason.NONE) -> None:
+        super().__init__(text)
+        self.reason = reason
 
 
 class ResumeAgainError(Exception):
@@ -63,38 +63,6 @@ class Observed:
     warnings: tuple[str, ...] = ()
     stop_signal: str = ""
     stop_grace: float | None = None
-
-
-class Progress(enum.Enum):
-    """How far the command of a container has got, as the host shows it."""
-
-    UNSTARTED = enum.auto()
-    """The engine has not finished its start, and may do so at any time."""
-    RUNNING = enum.auto()
-    EXITED = enum.auto()
-    MISSING = enum.auto()
-    """It has been started, and its process was gone before the daemon had seen it."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Holdup:
-    """A period in which a healthy engine does not say what has become of one container.
-
-    Attributes:
-        cause: a message for users that names the container.
-        is_exit_missed: the engine answers, but has not noticed that the process has ended.
-        seconds: how long ago it was noticed.
-    """
-
-    progress: Progress
-    cause: str
-    is_exit_missed: bool
-    seconds: float
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether the container's command has ended."""
-        return self.progress in {Progress.EXITED, Progress.MISSING}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -207,15 +175,18 @@ class TaskContainer(Protocol):
     async def check_exit(self) -> None:
         """Raise ContainerLostError if the observed exit was due to the engine or the host."""
 
-    async def guard(self, should_stop: Callable[[], bool]) -> None:
-        """Monitor the runtime until cancelled, and raise ContainerLostError if the task is lost.
+    async def is_gone(self) -> bool:
+        """Return whether the command has provably ended, although its runtime says that it runs."""
 
-        This runs concurrently with the other methods. A running container outlasts any outage,
-        unless ``should_stop`` returns true.
+    async def attend(self) -> None:
+        """Run for as long as the task is followed, and then release what the other methods hold.
+
+        Raises:
+            ResumeAgainError: the container must be adopted again.
         """
 
-    def holdups(self) -> AsyncGenerator[Holdup | None]:
-        """Yield a holdup repeatedly while it lasts, and None when it is over. This never ends."""
+    def silences(self, *, holdups_only: bool = False) -> AsyncGenerator[Holdup | Outage | None]:
+        """Yield a silence of the runtime repeatedly while it lasts, and None when it is over."""
 
     async def disconnect(self) -> None:
         """Release the resources that keep the container's network alive after it has exited."""

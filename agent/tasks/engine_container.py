@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
@@ -14,12 +14,7 @@ from agent.engines.host import HostEngine
 from agent.lifecycle.supervision import first_of
 from agent.linux.init_process import NULL_SIGNAL
 from agent.runtime.spec import State
-from agent.tasks.container import (
-    ContainerLostError,
-    Holdup,
-    Observed,
-)
-from agent.tasks.holdup import HoldupWatch
+from agent.tasks.container import ContainerLostError, Observed
 from swarm import specs
 from swarm.contract import SHORT_ID, TASK_LABEL
 from swarm.docker.client import EngineError
@@ -107,9 +102,6 @@ class EngineContainer:
                 self._pause_id = container["Id"]
             else:
                 self._id = container["Id"]
-
-    def holdups(self) -> AsyncGenerator[Holdup | None]:
-        return HoldupWatch(self._engine, lambda: self._id).follow()
 
     async def check_exit(self) -> None:
         observed = self.observed

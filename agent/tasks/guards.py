@@ -1,4 +1,4 @@
-"""Gives a task up if stalled networks or a busy engine keep it from starting or stopping."""
+"""Gives a task up if stalled networks keep it from starting, or if its engine is silent."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import contextlib
 
 from agent.ports.directory import host_ports
 from agent.session.events import SessionPhase
-from agent.tasks.container import ContainerLostError, Holdup, Progress, UnreportedExitError
+from agent.tasks.container import ContainerLostError
 from agent.tasks.endpoints import overlays
 from agent.tasks.neighbours import may_start_beside_successor
 from agent.tasks.phase import BEFORE_CONNECTION, BLOCKED_BY_STALL, STOPPED, TaskPhase
-from agent.tasks.status import may_give_up, needs_exit_code
+from agent.tasks.silence import Action, Decision, Holdup, Progress, Standing, decide
+from agent.tasks.status import may_give_up
 from agent.tasks.task import ServiceTask
-from agent.tasks.timing import MISSED_EXIT_SECONDS, STALL_POLL
+from agent.tasks.timing import STALL_POLL
 from agent.watched import next_poll
-from swarm.model import TaskState
 
 
 async def guard_start(service_task: ServiceTask) -> None:
@@ -50,42 +50,46 @@ def _may_give_up(service_task: ServiceTask) -> bool:
     return has_managers and (service_task.should_stop or may_give_up(service_task.task))
 
 
-async def guard_holdups(service_task: ServiceTask) -> None:
-    """Show holdups in the status, and raise ContainerLostError if the task need not wait."""
-    async with contextlib.aclosing(service_task.container.holdups()) as holdups:
-        async for holdup in holdups:
-            service_task.holdup = holdup
-            if holdup is None:
-                service_task.reporter.report_wait("", has_process=True)
-            elif service_task.phase not in STOPPED:
-                _react_to(service_task, holdup)
+async def guard_silence(service_task: ServiceTask, *, is_leaving: bool = False) -> None:
+    """Act on :func:`~agent.tasks.silence.decide` whenever the engine is silent, until cancelled.
+
+    A node that ``is_leaving`` waits for no holdup.
+
+    Raises:
+        ContainerLostError: the task is to be given up.
+    """
+    shown = Decision(Action.WAIT)
+    async with contextlib.aclosing(service_task.container.silences()) as silences:
+        async for silence in silences:
+            has_exited = service_task.holdup and service_task.holdup.progress is Progress.EXITED
+            service_task.holdup = silence if isinstance(silence, Holdup) else None
+            if silence is None:
+                if shown.text and not has_exited:  # The report of an exit stands until its outcome.
+                    service_task.reporter.report_wait("", has_process=True)
+                shown = Decision(Action.WAIT)
+            elif silence is not service_task.holdup or service_task.phase not in STOPPED:
+                decision = decide(_standing(service_task, is_leaving=is_leaving), silence)
+                if decision.action is Action.GIVE_UP:
+                    raise ContainerLostError(decision.text, decision.reason)
+                service_task.backend.withdraw_endpoints(decision.endpoints)
+                if decision.text or shown.text:
+                    has_process = decision.action is Action.WAIT and not service_task.may_start_late
+                    service_task.reporter.report_wait(
+                        decision.text, reason=decision.reason, has_process=has_process
+                    )
+                shown = decision
 
 
-def _react_to(service_task: ServiceTask, holdup: Holdup) -> None:
-    is_stopping = service_task.should_stop or service_task.phase is TaskPhase.STOPPING
-    if holdup.progress is Progress.EXITED:
-        service_task.backend.withdraw_endpoints()
-    if holdup.seconds >= service_task.timing.patience:
-        if is_stopping and (
-            not service_task.may_start_late or _is_late_start_harmless(service_task)
-        ):
-            raise ContainerLostError(holdup.cause)
-        if holdup.has_ended and not _awaits_exit_code(service_task, holdup):
-            raise UnreportedExitError(holdup.cause)
-    if holdup.has_ended:
-        service_task.reporter.report_wait(f"waiting for its exit code: {holdup.cause}")
-    elif is_stopping or service_task.reporter.state is not TaskState.RUNNING:
-        service_task.reporter.report_wait(holdup.cause, has_process=not service_task.may_start_late)
-
-
-def _awaits_exit_code(service_task: ServiceTask, holdup: Holdup) -> bool:
-    """Return whether to keep waiting. Only a job does so for a code that may never come."""
-    is_lost = holdup.is_exit_missed and holdup.seconds >= MISSED_EXIT_SECONDS
-    if is_lost and service_task.task.job_iteration is None:
-        return False
-    return needs_exit_code(service_task.task, service_task.reporter.state)
-
-
-def _is_late_start_harmless(service_task: ServiceTask) -> bool:
+def _standing(service_task: ServiceTask, *, is_leaving: bool) -> Standing:
     neighbours = (other.task for other in service_task.others())
-    return service_task.is_written_off or may_start_beside_successor(service_task.task, neighbours)
+    is_replaceable = is_leaving or service_task.is_written_off
+    return Standing(
+        task=service_task.task,
+        state=service_task.reporter.state,
+        is_unwanted=is_leaving or service_task.should_stop,
+        is_stopping=service_task.phase is TaskPhase.STOPPING,
+        is_late_start_harmless=service_task.may_start_late
+        and (is_replaceable or may_start_beside_successor(service_task.task, neighbours)),
+        has_managers=service_task.session.phase is SessionPhase.ACTIVE,
+        patience=0 if is_leaving else service_task.timing.patience,
+    )

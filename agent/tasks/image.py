@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import shutil
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -38,11 +38,12 @@ from agent.tasks.engine_logs import read_lines
 from agent.tasks.fetch_progress import FetchProgress
 from agent.tasks.host import ImageHost
 from agent.tasks.names import container_name
-from agent.tasks.outage import OutageGuard
 from agent.tasks.own_names import own_hosts
 from agent.tasks.podman_wiring import PodmanWiring
 from agent.tasks.restart import RestartWatch
 from agent.tasks.secrets import TaskFiles
+from agent.tasks.silence import Holdup, Outage
+from agent.tasks.silence_watch import SilenceWatch
 from agent.tasks.spec import workload_id
 from agent.tasks.startup import Startup
 from agent.tasks.wiring import Wiring
@@ -87,7 +88,7 @@ class ImageContainer(EngineContainer):
         self._key = workload_id(task.id)
         self._local_image = ""  # the name of a swarm image in the engine
         self._secrets = TaskFiles(host.settings.run_dir, self._key, self._read_file)
-        self._guard = OutageGuard(host, task)
+        self._silence = SilenceWatch(host, task, lambda: self._id)
         self._restarts = RestartWatch(host)
         self._health_interval = 0.0  # 0 if there is no health check
         mode = health_mode(task.service_annotations.labels)
@@ -171,7 +172,7 @@ class ImageContainer(EngineContainer):
     async def _despite_outages(self, step: _Step, again: _Step) -> None:
         """Run ``step``, and retry with ``again`` whenever an engine outage interrupts it.
 
-        :meth:`guard` limits the wait for the engine.
+        :mod:`agent.tasks.silence` limits the wait for the engine.
         """
         for attempt in range(MAX_OUTAGES):
             if attempt == 0:
@@ -307,12 +308,20 @@ class ImageContainer(EngineContainer):
     async def wait(self) -> None:
         await self._follow(until_healthy=False)
 
-    async def guard(self, should_stop: Callable[[], bool]) -> None:
+    async def is_gone(self) -> bool:
+        engine = self._engine.last
+        if engine is None or self.observed is None:
+            return False
+        return not await self._silence.note_run(engine.root, self.observed.pid)
+
+    async def attend(self) -> None:
         try:
-            await self._guard.run(should_stop)
+            await asyncio.get_running_loop().create_future()
         finally:
-            self._guard.forget_process()
             self._restarts.end()
+
+    def silences(self, *, holdups_only: bool = False) -> AsyncGenerator[Holdup | Outage | None]:
+        return self._silence.follow(holdups_only=holdups_only)
 
     async def _follow(self, *, until_healthy: bool) -> None:
         if not self._restarts.has_begun and not self._pause_id:
@@ -326,7 +335,7 @@ class ImageContainer(EngineContainer):
                 if observed is None or observed.state.over:
                     break
                 engine = await self._engine.up()
-                self._guard.note_process(engine.root, observed.pid, self._id)
+                await self._silence.note_run(engine.root, observed.pid)
                 if observed.unhealthy or (observed.healthy and until_healthy):
                     return
                 try:

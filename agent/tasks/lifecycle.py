@@ -24,12 +24,11 @@ async def run(service_task: ServiceTask) -> None:
     """
     try:
         if service_task.phase is TaskPhase.FINDING:
-            engine_guard = service_task.container.guard(lambda: service_task.should_stop)
             await first_of(
                 _live(service_task),
-                engine_guard,
+                service_task.container.attend(),
                 guards.guard_start(service_task),
-                guards.guard_holdups(service_task),
+                guards.guard_silence(service_task),
             )
     except ContainerLostError as lost:
         service_task.enter(TaskPhase.STRAY)

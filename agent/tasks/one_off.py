@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
@@ -123,8 +123,8 @@ class OneOffProcess(ProcessContainer):
                 on_failure.pop_all()
         self.handshake.finish(session)
 
-    async def guard(self, should_stop: Callable[[], bool]) -> None:
+    async def attend(self) -> None:
         try:
-            await super().guard(should_stop)
+            await super().attend()
         finally:
             self.handshake.finish()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -87,9 +87,9 @@ class OneOffContainer(ImageContainer):
             await self._session.__aexit__()
             self._session = None
 
-    async def guard(self, should_stop: Callable[[], bool]) -> None:
+    async def attend(self) -> None:
         try:
-            await super().guard(should_stop)
+            await super().attend()
         finally:
             self.handshake.finish()
 

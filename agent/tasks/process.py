@@ -13,7 +13,8 @@ from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import ContainerSpec
 from agent.tasks import endpoints, spec
-from agent.tasks.container import Command, Holdup, LogOptions, Observed
+from agent.tasks.container import Command, LogOptions, Observed
+from agent.tasks.silence import Holdup, Outage
 from swarm.errors import DeadlineError, HostError, NotFoundError
 from swarm.model import Task
 
@@ -116,11 +117,19 @@ class ProcessContainer:
     async def healthy(self) -> None:
         """Return at once, because a host command has no health check."""
 
-    async def guard(self, should_stop: Callable[[], bool]) -> None:  # noqa: ARG002
-        """Wait forever, because the runtime is part of this process and has no outages."""
+    async def is_gone(self) -> bool:
+        """Return False, because the runtime looks at the process itself."""
+        return False
+
+    async def attend(self) -> None:
+        """Wait forever, because there is nothing to release."""
         await asyncio.get_running_loop().create_future()
 
-    async def holdups(self) -> AsyncGenerator[Holdup | None]:
+    async def silences(
+        self,
+        *,
+        holdups_only: bool = False,  # noqa: ARG002
+    ) -> AsyncGenerator[Holdup | Outage | None]:
         """Wait forever, because no engine stands between this process and the command."""
         yield await asyncio.get_running_loop().create_future()
 

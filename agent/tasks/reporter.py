@@ -68,10 +68,12 @@ class Reporter:
                 reported = output
                 self.report(TaskState.STARTING, output)
 
-    def report_wait(self, text: str, *, has_process: bool = False) -> None:
+    def report_wait(
+        self, text: str, *, reason: TaskReason = TaskReason.NONE, has_process: bool = False
+    ) -> None:
         """Show in the status what the task is waiting for. An empty text ends that."""
         if text != self._wait and self.state <= TaskState.RUNNING:
-            self.report(self.state, text, has_process=has_process)
+            self.report(self.state, text, reason=reason, has_process=has_process)
             self._wait = text
 
     def report(

@@ -54,7 +54,8 @@ async def adopt(service_task: ServiceTask, observed: Observed) -> None:
 
 async def _resume(service_task: ServiceTask, observed: Observed) -> None:
     """Take over the endpoints and ports of a container that an earlier agent has started."""
-    if not service_task.should_stop and not observed.unhealthy:
+    is_gone = await service_task.container.is_gone()
+    if not (is_gone or service_task.should_stop or observed.unhealthy):
         service_task.backend.confirm()
     clients = service_task.networks.require().clients
     await service_task.retry_while_serving(

@@ -32,6 +32,7 @@ async def serve(service_task: ServiceTask) -> None:
             return await _finish(service_task)
         except ContainerRestartedError:
             log.info("task.restarted", task=service_task.task.id)
+            service_task.reporter.report_wait("", has_process=True)  # That was about the last run.
 
 
 async def _become_healthy(service_task: ServiceTask) -> None:
@@ -133,9 +134,8 @@ async def _announce(service_task: ServiceTask, ended: asyncio.Future[None]) -> N
             service_task.reporter.report(TaskState.STARTING)
             is_health_reported = True
         service_task.backend.announce_names()
-        await service_task.changes.changed(
-            service_task.timing.poll
-        )  # the kernel does not report a listen()
+        # The kernel does not report a listen().
+        await service_task.changes.changed(service_task.timing.poll)
     if is_well() and not is_reported:
         service_task.enter(TaskPhase.RUNNING)
         service_task.report_running()

@@ -30,10 +30,8 @@ async def start(service_task: ServiceTask, leftover: Observed | None) -> None:
         return
     if service_task.networks.running is None:
         await service_task.unless_stopping(service_task.networks.started())
-    if leftover is not None:
-        await stopping.delete_container(
-            service_task
-        )  # an earlier agent may have left it half set up
+    if leftover is not None:  # An earlier agent may have left it half set up.
+        await stopping.delete_container(service_task)
     if state >= TaskState.COMPLETE:
         service_task.enter(TaskPhase.ENDED)
         return

@@ -48,20 +48,6 @@ def unhealthy_error(observed: Observed | None, output: str) -> str:
     return f"{cause}\n{output}".strip()
 
 
-def may_finish(task: Task) -> bool:
-    """Return whether a task must not run again if it has succeeded."""
-    return task.job_iteration is not None or not restart_policy_of(task.spec).after_success
-
-
-def needs_exit_code(task: Task, state: TaskState) -> bool:
-    """Return whether the managers need the outcome of a task that has exited in a state.
-
-    Without it, they would use no restart attempt, and not notice that a release cannot start.
-    """
-    is_counted = bool(restart_policy_of(task.spec).max_attempts) or state < TaskState.RUNNING
-    return is_counted or may_finish(task)
-
-
 def may_give_up(task: Task) -> bool:
     """Return whether ending an unstarted task loses nothing: it is unwanted, or gets replaced."""
     is_due = task.desired_state is TaskState.RUNNING

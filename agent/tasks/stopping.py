@@ -12,8 +12,10 @@ import structlog
 from agent.lifecycle.supervision import first_of
 from agent.networks import Stage
 from agent.runtime.spec import State
-from agent.tasks.container import ContainerLostError, ResumeAgainError, UnreportedExitError
+from agent.tasks.container import ContainerLostError, ResumeAgainError
+from agent.tasks.guards import guard_silence
 from agent.tasks.phase import STOPPED, TaskPhase
+from agent.tasks.silence import Holdup
 from agent.tasks.status import unhealthy_error
 from agent.tasks.task import ServiceTask
 from swarm.errors import SwarmError
@@ -95,7 +97,7 @@ async def end_unstarted(service_task: ServiceTask, state: TaskState, err: str = 
 async def give_up(service_task: ServiceTask, lost: ContainerLostError) -> None:
     """End a task without its engine, so that it is replaced like one on a node that is down.
 
-    No restart attempt is used up, unless its health check has failed.
+    No restart attempt is used up, unless its health check has failed or the error says so.
     """
     reason = str(lost)
     log.warning("task.lost", task=service_task.task.id, reason=reason)
@@ -107,13 +109,12 @@ async def give_up(service_task: ServiceTask, lost: ContainerLostError) -> None:
         reason += f"; {problem}"
     service_task.backend.withdraw()
     observed = service_task.container.observed
+    why = lost.reason
     if service_task.holdup and observed and observed.unhealthy and not service_task.should_stop:
-        state, why = TaskState.FAILED, TaskReason.UNHEALTHY
+        why = TaskReason.UNHEALTHY
         reason = unhealthy_error(observed, f"{observed.health_output}\n{reason}".strip())
-    elif isinstance(lost, UnreportedExitError):
-        state, why = TaskState.SHUTDOWN, TaskReason.EXITED_UNATTENDED
-    else:
-        state, why = TaskState.SHUTDOWN, TaskReason.NONE
+    has_failed = why in {TaskReason.UNHEALTHY, TaskReason.RUN_FAILED}
+    state = TaskState.FAILED if has_failed else TaskState.SHUTDOWN
     service_task.reporter.report(state, reason, reason=why, has_process=bool(problem))
     with cleaning_up(service_task):
         await service_task.backend.detach()  # its addresses go to other tasks
@@ -136,9 +137,9 @@ async def stop_stray(service_task: ServiceTask) -> None:
 
 async def stop_held_up_stray(service_task: ServiceTask) -> None:
     """Stop a stray's process whenever its engine is held up, until cancelled."""
-    async with contextlib.aclosing(service_task.container.holdups()) as holdups:
+    async with contextlib.aclosing(service_task.container.silences(holdups_only=True)) as holdups:
         async for holdup in holdups:
-            service_task.holdup = holdup
+            service_task.holdup = holdup if isinstance(holdup, Holdup) else None
             service_task.changes.notify()
             may_run = service_task.phase is TaskPhase.STRAY and not service_task.may_start_late
             if holdup is not None and may_run:
@@ -161,9 +162,7 @@ async def _stop_found_container(service_task: ServiceTask) -> None:
             await delete_container(service_task)
         elif observed is not None and not observed.state.over:
             await stop(service_task)
-            if (
-                service_task.phase is TaskPhase.AWAITING_ENGINE
-            ):  # Its process had ended before this stop.
+            if service_task.phase is TaskPhase.AWAITING_ENGINE:  # It had ended before this stop.
                 await _report_exit_code(service_task)
         elif observed is not None:
             await _report_exit_code(service_task)
@@ -191,13 +190,12 @@ async def stop_for_leave(service_task: ServiceTask) -> None:
             await service_task.backend.drain(asyncio.get_running_loop().create_future())
     has_stopped = False
     with contextlib.suppress(ContainerLostError, ResumeAgainError):
-        engine_guard = service_task.container.guard(lambda: True)
-        has_stopped = (
-            await first_of(
-                _stop_found_container(service_task), engine_guard, _held_up(service_task)
-            )
-            == 0
+        await first_of(
+            _stop_found_container(service_task),
+            service_task.container.attend(),
+            guard_silence(service_task, is_leaving=True),
         )
+        has_stopped = True
     problem = "" if has_stopped else await stop(service_task, has_engine=False)
     service_task.backend.withdraw()
     if (
@@ -210,14 +208,6 @@ async def stop_for_leave(service_task: ServiceTask) -> None:
         service_task.report_container()  # It may have finished before it was signalled.
     else:
         service_task.reporter.report(TaskState.SHUTDOWN, problem, has_process=bool(problem))
-
-
-async def _held_up(service_task: ServiceTask) -> None:
-    """Wait for the next holdup."""
-    async with contextlib.aclosing(service_task.container.holdups()) as holdups:
-        async for holdup in holdups:
-            if holdup is not None:
-                return
 
 
 async def disconnect(service_task: ServiceTask) -> None:

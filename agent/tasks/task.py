@@ -13,13 +13,14 @@ from agent.networks.current import CurrentNetworks
 from agent.runtime.spec import State
 from agent.session.service import Session
 from agent.tasks.backend import Backend
-from agent.tasks.container import Holdup, Progress, TaskContainer
+from agent.tasks.container import TaskContainer
 from agent.tasks.endpoints import overlays
 from agent.tasks.listening import ListeningCheck, listening_versions
 from agent.tasks.names import container_name
 from agent.tasks.neighbours import have_same_service, may_share_data
 from agent.tasks.phase import HOLDS_NOTHING, WINDING_DOWN, TaskPhase
 from agent.tasks.reporter import Reporter
+from agent.tasks.silence import Holdup, Progress
 from agent.tasks.start_limiter import StartLimiter
 from agent.tasks.status import outcome_of
 from agent.tasks.stop_signal import StopSignal

@@ -329,3 +329,13 @@ def _resolve_networks(tx: Transaction, spec: ServiceSpec) -> tuple[Network, ...]
             raise InvalidArgumentError(f"network {config.target} is given twice")
         by_id[network.id] = network
     return tuple(by_id.values())
+
+
+def is_updating(service: Service) -> bool:
+    """Return whether an update or rollback of a service is in progress."""
+    return service.update_status is not None and service.update_status.state in ACTIVE
+
+
+def is_monitored(service: Service | None, task: Task) -> bool:
+    """Return whether an update or rollback in progress would count a task's failure."""
+    return service is not None and is_updating(service) and is_current(service, task)

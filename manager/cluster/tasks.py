@@ -156,6 +156,11 @@ def ended_by_itself(task: Task) -> bool:
     return task.status.state in _OWN_ENDS
 
 
+def has_unreported_exit(task: Task) -> bool:
+    """Return whether a task's process is gone, but its exit code is unknown. It may be RUNNING."""
+    return reason_of(task.status) is TaskReason.EXITED_UNATTENDED
+
+
 def has_completed_job(task: Task) -> bool:
     """Return whether a job's task has completed. Such a task keeps its desired state."""
     return task.job_iteration is not None and task.status.state is TaskState.COMPLETE

@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from manager.cluster.runtime_spec import FileReference, files_of
+from manager.cluster.services import is_monitored, is_updating
 from swarm.model import (
     Annotations,
     Config,
@@ -93,6 +94,15 @@ def is_assigned(task: Task | None, node_id: str) -> bool:
 def live_labels(service: Annotations) -> dict[str, str]:
     """Return the service labels whose changes also apply to tasks that are already running."""
     return {key: service.labels[key] for key in balancing.KEYS if key in service.labels}
+
+
+def affects_assignments(old: Service, new: Service) -> bool:
+    """Return whether a change to a service changes what the nodes are told about its tasks."""
+    if is_updating(old) != is_updating(new):
+        return True
+    if is_updating(new) and old.spec_version != new.spec_version:
+        return True
+    return live_labels(old.spec.annotations) != live_labels(new.spec.annotations)
 
 
 class AssignmentFeed:
@@ -189,7 +199,7 @@ class AssignmentFeed:
         if ready > now:
             return ready
         self._changed = {}
-        return self._message(map(self._relabelled, assigned), ())
+        return self._message(map(self._as_sent, assigned), ())
 
     def incremental(
         self, task_of: Callable[[str], Task | None], addresses: Mapping[str, str], now: int
@@ -205,7 +215,7 @@ class AssignmentFeed:
         for task_id in self._changed:
             task = task_of(task_id)
             if task is not None:
-                task = self._relabelled(task)
+                task = self._as_sent(task)
             if len(updates) + len(removals) == BATCH_SIZE:
                 delayed[task_id] = now
             elif task is None or not is_assigned(task, self._node_id):
@@ -222,6 +232,12 @@ class AssignmentFeed:
             return min(delayed.values(), default=None)
         self._next_batch = now + BATCH_INTERVAL
         return self._message(updates, removals)
+
+    def _as_sent(self, task: Task) -> Task:
+        """Return a task with what its node must know about the service now."""
+        if is_monitored(self._service_of(task.service_id), task):
+            task = replace(task, is_monitored=True)
+        return self._relabelled(task)
 
     def _relabelled(self, task: Task) -> Task:
         """Return a task with its service's current :func:`live_labels`.

@@ -39,8 +39,8 @@ from manager.dispatcher.assignments import (
     ADDRESS_DELAY,
     AssignmentFeed,
     Assignments,
+    affects_assignments,
     is_assigned,
-    live_labels,
     load_balancers,
 )
 from manager.dispatcher.clones import Clones
@@ -604,9 +604,9 @@ class Dispatcher:
                 for task in (change.old, change.new):
                     if isinstance(task, Task):
                         self._task_changed(task)
-            case Service(id=service_id, spec=spec) if isinstance(change.old, Service):
-                if live_labels(spec.annotations) != live_labels(change.old.spec.annotations):
-                    for task in self._store.view.tasks.by_service(service_id):
+            case Service() as service if isinstance(change.old, Service):
+                if affects_assignments(change.old, service):
+                    for task in self._store.view.tasks.by_service(service.id):
                         self._task_changed(task)
             case Node(id=node_id) if change.new is None:
                 self._apply_heartbeat_period()

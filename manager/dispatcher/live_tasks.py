@@ -10,8 +10,7 @@ from collections.abc import Container, Mapping
 from functools import cache
 from typing import Final
 
-from manager.cluster.tasks import is_active, is_live
-from manager.dispatcher.task_status import exited_without_daemon
+from manager.cluster.tasks import has_unreported_exit, is_active, is_live
 from manager.store import View
 from swarm.model import Task, TaskState
 from swarm.presence import LiveTasks, Presence, presence_of
@@ -54,7 +53,7 @@ def list_live_tasks(view: View, stopping: Mapping[str, Container[str]]) -> LiveT
 def may_be_announced(task: Task) -> bool:
     """Return whether a task belongs to a service, has a network, and may be running."""
     has_endpoints = task.spec.attachment is None and bool(task.networks)
-    return has_endpoints and is_live(task) and not exited_without_daemon(task)
+    return has_endpoints and is_live(task) and not has_unreported_exit(task)
 
 
 def _keeps_serving(task: Task) -> bool:

@@ -1,25 +1,22 @@
 """Decides how the reports of daemons and keepers change a task's status. This does no I/O.
 
-A keeper sees that a process is gone, but not its exit code. So the leader notes such an exit in the
-task's status, and the node's next daemon adds the outcome.
+A keeper sees that a process is gone, but not its exit code, and so does a daemon whose engine is
+silent. The leader notes such an exit in the task's status, and the node adds the outcome later.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from manager.cluster.tasks import healthy_since, is_active
+from manager.cluster.services import is_monitored
+from manager.cluster.tasks import has_unreported_exit, healthy_since, is_active
 from manager.store import View
 from swarm.compat_messages import reason_of
+from swarm.exit_code import exit_code_matters
 from swarm.keeper_protocol import EXITED, FINISHED
-from swarm.model import Task, TaskReason, TaskState, TaskStatus, UpdateState
+from swarm.model import Task, TaskReason, TaskState, TaskStatus
 from swarm.presence import meaning_of
 from swarm.specs import restart_policy_of
-
-
-def exited_without_daemon(task: Task) -> bool:
-    """Return whether only a keeper has reported a task's exit. Its state may still be RUNNING."""
-    return reason_of(task.status) is TaskReason.EXITED_UNATTENDED
 
 
 def after_report(task: Task, status: TaskStatus) -> TaskStatus | None:
@@ -56,13 +53,18 @@ def as_stored(task: Task, status: TaskStatus, applied_by: str, now: int) -> Task
     """Return a task's new status with the times of the managers' clock, which reads ``now``.
 
     A task keeps the time at which it first became healthy. A node's clock may be wrong, so only
-    the difference between its two times counts.
+    the difference between its two times counts. An outcome that comes late keeps the time of the
+    exit, which decides whether an update counts it.
     """
     healthy_at = healthy_since(task)
     if healthy_at is None and status.healthy_at is not None:
         age = (status.timestamp or 0) - status.healthy_at
         task_age = now - (task.meta.created_at or 0)
         healthy_at = now - max(min(age, task_age), 0)
+    is_outcome = status.state in {TaskState.COMPLETE, TaskState.FAILED}
+    is_same_exit = is_outcome or reason_of(status) is TaskReason.EXITED_UNATTENDED
+    if is_same_exit and has_unreported_exit(task):
+        now = task.status.applied_at or now
     return replace(status, healthy_at=healthy_at, applied_by=applied_by, applied_at=now)
 
 
@@ -85,7 +87,7 @@ def _with_outcome(current: TaskStatus, reported: TaskStatus) -> TaskStatus | Non
 def after_stop(task: Task) -> TaskStatus:
     """Return the status of a task whose keeper has confirmed that it no longer runs."""
     status = replace(_without_process(task), state=TaskState.SHUTDOWN, message="shutdown", err="")
-    return _with_exit(status) if exited_without_daemon(task) else status
+    return _with_exit(status) if has_unreported_exit(task) else status
 
 
 def after_exit(view: View, task: Task) -> TaskStatus:
@@ -109,12 +111,9 @@ def _awaits_exit_code(view: View, task: Task) -> bool:
         return True  # Unless it is replaced, it can still complete when its node returns.
     if not meaning_of(view.nodes.get(task.node_id)).runs_tasks:
         return False
-    service = view.services.get(task.service_id)
-    update = service.update_status if service else None
-    if update and update.state in {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}:
-        return True
-    has_other_scheduler = task.slot_state is None
-    return has_other_scheduler or not policy.after_success or bool(policy.max_attempts)
+    has_other_scheduler = task.slot_state is None  # Its rules are unknown.
+    monitored = has_other_scheduler or is_monitored(view.services.get(task.service_id), task)
+    return exit_code_matters(task, task.status.state, is_monitored=monitored)
 
 
 def _without_process(task: Task) -> TaskStatus:

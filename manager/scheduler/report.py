@@ -175,6 +175,9 @@ class _Reporter:
             until = self._update.delay_end(slots)
             text = "waiting for the update delay"
             return None if until is None else RolloutWait(WaitCause.UPDATE_DELAY, text, until)
+        if task := self._update.undecided_exit(slots):
+            text = f"waiting for the exit code of task {task.id}, whose process has ended"
+            return RolloutWait(WaitCause.STOP, text)
         until = self._update.monitor_end(slots)
         return monitor_wait(until) if until is not None and until > self._now else None
 

@@ -20,6 +20,7 @@ from dataclasses import replace
 from manager.cluster.services import ACTIVE, PAUSED, UpdateKind
 from manager.cluster.tasks import (
     ended_by_itself,
+    has_unreported_exit,
     healthy_since,
     is_active,
     is_assigned,
@@ -263,14 +264,28 @@ class Update:
         )
 
     def monitor_end(self, slots: Sequence[Slot]) -> int | None:
-        """Return when the updated slots have been monitored, or None if one has yet to start."""
-        end = 0
+        """Return when the updated slots have been monitored, or None if that is not known yet."""
+        members = list(filter(self._is_member, slots))
+        if any(Effect.UNDER_WAY in self.effects(slot) for slot in members):
+            return None
+        if self.undecided_exit(slots) is not None:
+            return None
+        return max(map(self._slot_monitor_end, members), default=0)
+
+    def _slot_monitor_end(self, slot: Slot) -> int:
+        served_at = self._server_monitor_end(slot.state, slot.head)
+        return max(_healthy_at(slot) + self._last_monitor, served_at)
+
+    def undecided_exit(self, slots: Sequence[Slot]) -> Task | None:
+        """Return a task that has exited in its monitoring period, and waits for its exit code."""
         for slot in filter(self._is_member, slots):
-            if Effect.UNDER_WAY in self.effects(slot):
-                return None
-            served_at = self._server_monitor_end(slot.state, slot.head)
-            end = max(end, _healthy_at(slot) + self._last_monitor, served_at)
-        return end
+            head = slot.head
+            if head is None or not has_unreported_exit(head) or slot.state.failed_task:
+                continue
+            is_waiting = is_active(head) and head.status.state <= TaskState.RUNNING
+            if is_waiting and status_time(head) <= self._slot_monitor_end(slot):
+                return head
+        return None
 
     def delay_end(self, slots: Sequence[Slot]) -> int | None:
         """Return when the next slot's update delay ends, or None if none is in its delay."""

@@ -30,18 +30,18 @@ from agent.status import StandaloneStatus
 from agent.tasks import lifecycle
 from agent.tasks.adoption import AdoptedContainer
 from agent.tasks.container import ContainerLostError, LogOptions, TaskContainer
-from agent.tasks.holdup import HoldupWatch
 from agent.tasks.host import ImageHost
 from agent.tasks.image import ImageContainer
-from agent.tasks.outage import OutageGuard
 from agent.tasks.restart import RestartWatch
+from agent.tasks.silence import Progress
+from agent.tasks.silence_watch import SilenceWatch
 from agent.tasks.stop_signal import StopSignal
 from agent.tasks.task import ServiceTask
 from agent.tasks.timing import TaskTiming
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.errors import PreconditionError, UnavailableError
 from swarm.keeper_protocol import EXITED
-from swarm.model import ContainerStatus, Task, TaskSpec, TaskState, TaskStatus, Version
+from swarm.model import ContainerStatus, Task, TaskSpec, TaskState, TaskStatus
 
 
 def task(image: str = "nginx", **fields: Any) -> Task:
@@ -240,6 +240,11 @@ async def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     await asyncio.wait({following})
 
 
+def session_of(images, report):
+    images.session.report = report
+    return images.session
+
+
 async def started(container: TaskContainer) -> TaskContainer:
     await container.fetch()
     await container.create()
@@ -393,7 +398,7 @@ async def running(images: ImageHost) -> AsyncIterator[tuple[ServiceTask, list[Ta
     reports: list[TaskStatus] = []
     service_task = ServiceTask(
         replace(task(), desired_state=TaskState.RUNNING),
-        session=SimpleNamespace(report=lambda _, status: reports.append(status)),
+        session=session_of(images, lambda _, status: reports.append(status)),
         networks=images.networks,
         container=ImageContainer(images, task()),
         others=tuple,
@@ -474,7 +479,7 @@ async def test_a_task_waits_for_an_engine_that_starts_after_the_daemon(
     states: list[TaskState] = []
     service_task = ServiceTask(
         replace(task(), desired_state=TaskState.RUNNING),
-        session=SimpleNamespace(report=lambda _, status: states.append(status.state)),
+        session=session_of(images, lambda _, status: states.append(status.state)),
         networks=host.networks,
         container=ImageContainer(host, task()),
         others=tuple,
@@ -532,19 +537,28 @@ async def test_a_task_whose_process_is_invisible_is_given_up_if_its_engine_hangs
         assert "the container engine did not answer" in report.err
 
 
-async def test_a_live_process_outlasts_an_outage_until_it_must_stop(engine, images, monkeypatch):
+async def cat():
+    return await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
+
+
+async def first_silence(silences, **facts):
+    async for silence in silences:
+        if silence and all(getattr(silence, name) == fact for name, fact in facts.items()):
+            return silence
+    return None
+
+
+async def test_a_process_is_followed_through_an_outage(engine, images, monkeypatch):
     monkeypatch.setattr("agent.tasks.outage.MIN_OUTAGE", 0)
     images.session.heartbeat_period = 0
-    guard = OutageGuard(images, task())
-    process = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
-    guard.note_process(Path("/"), process.pid, "")
+    watch, process = SilenceWatch(images, task(), str), await cat()
+    await watch.note_run(Path("/"), process.pid)
     engine.is_stopped = True
-    orders = [False, False, False, True]
-    with pytest.raises(ContainerLostError, match="engine did not answer"):
-        await guard.run(lambda: orders.pop(0))
-    guard.forget_process()
-    await process.communicate(b"\n")
-    assert orders == []
+    async with contextlib.aclosing(watch.follow()) as silences:
+        outage = await first_silence(silences, is_long=True)
+        assert (outage.progress, outage.keeps_exit_code) == (Progress.RUNNING, False)
+        await process.communicate(b"\n")
+        assert (await anext(silences)).progress is Progress.EXITED
 
 
 @pytest.mark.parametrize("was_sent", [False, True])
@@ -558,7 +572,7 @@ async def test_a_task_gets_one_stop_signal_without_its_engine(images, monkeypatc
     status = TaskStatus(state=TaskState.RUNNING)
     service_task = ServiceTask(
         replace(task(), desired_state=TaskState.SHUTDOWN, status=status),
-        session=SimpleNamespace(report=lambda _, status: reports.append(status)),
+        session=session_of(images, lambda _, status: reports.append(status)),
         networks=images.networks,
         container=ImageContainer(images, task()),
         others=tuple,
@@ -614,7 +628,7 @@ async def test_an_interrupted_start_names_its_cause(
     reports = []
     service_task = ServiceTask(
         replace(task(), desired_state=TaskState.RUNNING, status=status),
-        session=SimpleNamespace(report=lambda _, status: reports.append(status)),
+        session=session_of(images, lambda _, status: reports.append(status)),
         networks=images.networks,
         container=ImageContainer(images, task()),
         others=tuple,
@@ -632,7 +646,7 @@ async def test_the_engines_warnings_stay_in_the_status_until_the_task_fails(engi
     async def run_agent(state):
         service_task = ServiceTask(
             replace(task(), desired_state=TaskState.RUNNING, status=reports[-1]),
-            session=SimpleNamespace(report=lambda _, status: reports.append(status)),
+            session=session_of(images, lambda _, status: reports.append(status)),
             networks=images.networks,
             container=ImageContainer(images, task()),
             others=tuple,
@@ -669,48 +683,32 @@ async def test_a_closed_client_counts_as_an_unavailable_engine(engine, images):
         await adapter.api.call("GET", "/info")
 
 
-async def test_a_job_that_ends_while_its_engine_is_slow_waits_for_the_exit_code(
-    engine: FakeEngine, images: ImageHost, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job = OutageGuard(images, replace(task(), job_iteration=Version(index=1)))
-    service = OutageGuard(images, task())
-    process = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
-    for guard in (job, service):
-        guard.note_process(Path("/"), process.pid, "")
-    await process.communicate(b"\n")
+async def test_a_slow_engine_keeps_exit_codes(engine, images, monkeypatch):
     await images.engine.up()
     monkeypatch.setattr("agent.engines.host.ANSWER_TIMEOUT", 0.01)
     engine.answering.clear()
-    with pytest.raises(ContainerLostError, match="ended while its engine was down"):
-        await service.run(lambda: False)
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(job.run(lambda: False), 0.1)
-    for guard in (job, service):
-        guard.forget_process()
+    async with contextlib.aclosing(SilenceWatch(images, task(), str).follow()) as silences:
+        assert await first_silence(silences, keeps_exit_code=True)
 
 
 async def test_a_task_is_held_up_if_its_engine_misses_the_end_of_its_process(
-    engine: FakeEngine, images: ImageHost, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    engine, images, monkeypatch
+):
     monkeypatch.setattr("agent.runtime.watcher.LOOK_INTERVAL", 0.001)
-    monkeypatch.setattr("agent.tasks.holdup.NOTICE_SECONDS", 0.001)
+    monkeypatch.setattr("agent.tasks.silence_watch.NOTICE_SECONDS", 0.001)
     await images.engine.up()
-    guard = OutageGuard(images, task())
-    watch = HoldupWatch(images.engine, str)
-    first, restarted = [
-        await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE) for _ in range(2)
-    ]
-    guard.note_process(Path("/"), first.pid, "")
+    watch = SilenceWatch(images, task(), str)
+    first, restarted = await cat(), await cat()
+    await watch.note_run(Path("/"), first.pid)
     await first.communicate(b"\n")
-    guard.note_process(Path("/"), restarted.pid, "")
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(anext(watch.follow()), 0.1)
-    await restarted.communicate(b"\n")
-    async with contextlib.aclosing(watch.follow()) as holdups:
-        holdup = await anext(holdups)
+    await watch.note_run(Path("/"), restarted.pid)
+    async with contextlib.aclosing(watch.follow()) as silences:
+        next_silence = asyncio.ensure_future(anext(silences))
+        assert not (await asyncio.wait([next_silence], timeout=0.1))[0]
+        await restarted.communicate(b"\n")
+        holdup = await next_silence
     assert holdup.has_ended
     assert "its engine has not noticed" in holdup.cause
-    guard.forget_process()
 
 
 @pytest.mark.parametrize("ended_with", ["engine", "host"])
@@ -749,7 +747,7 @@ async def test_the_exit_code_that_a_keeper_could_not_see_is_reported(
     reports = []
     service_task = ServiceTask(
         replace(task(), status=TaskStatus(state=TaskState.SHUTDOWN, err=error)),
-        session=SimpleNamespace(report=lambda _, status: reports.append(status)),
+        session=session_of(images, lambda _, status: reports.append(status)),
         networks=images.networks,
         container=ImageContainer(images, task()),
         others=tuple,

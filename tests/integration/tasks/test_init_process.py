@@ -40,7 +40,7 @@ async def test_a_running_process_is_not_polled_and_its_exit_is_noticed(monkeypat
     monkeypatch.setattr("agent.runtime.watcher.LOOK_INTERVAL", 0.001)
     child = await asyncio.create_subprocess_exec("cat", stdin=subprocess.PIPE)
     watcher = ContainerWatcher()
-    watcher.track("", Path(f"/proc/{child.pid}"))
+    await watcher.track("", Path(f"/proc/{child.pid}"))
     ended = asyncio.create_task(watcher.found_ended(lambda: ""))
     with counting_lines() as lines:
         await asyncio.sleep(0.05)

@@ -154,7 +154,7 @@ def test_an_engine_that_hangs_on_one_container_holds_up_nothing_else(course, ste
 @pytest.mark.long
 def test_it_finds_a_job_that_is_repeated_for_lack_of_its_exit_code():
     simulate = partial(scenario.simulate, course=busy_engine.job_meets_busy_engine, step="unmount")
-    bug = patch("agent.tasks.guards.needs_exit_code", lambda *_: False)
+    bug = patch("agent.tasks.silence.exit_code_matters", lambda *_, **__: False)
     with bug, pytest.raises(AssertionError, match=rules.JOB_REPEATED):
         seeds.run(simulate, range(10))
 

@@ -79,6 +79,10 @@ class Process(InitProcess):
         container = asyncio.get_running_loop().host.engine.containers.get(container_id)
         return cls(container) if container is not None and container.is_alive else None
 
+    @classmethod
+    def is_gone(cls, _, container_id):
+        return cls.find(container_id) is None
+
     def close(self):
         """There is no descriptor."""
 

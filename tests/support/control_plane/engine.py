@@ -151,6 +151,7 @@ class Dockerd:
             for each in self.containers.values()
             if labels <= each.labels.items() and each.status in filters.get("status", [each.status])
             if each.id in filters.get("id", [each.id])
+            if "health" not in filters or (each.is_unhealthy and each.status == "running")
         ]
 
     async def _pass(self, step, task):

@@ -699,7 +699,7 @@ async def test_an_outcome_stands_if_the_engine_fails_before_the_clean_up(
         await world.reached("COMPLETE")
         raise ContainerLostError
 
-    monkeypatch.setattr(ProcessContainer, "guard", fail_after_the_exit)
+    monkeypatch.setattr(ProcessContainer, "attend", fail_after_the_exit)
     async with without_networks(has_task=True, seconds=1):
         world.runtime.end(ID, 0)
         await asyncio.sleep(5)
