@@ -1,12 +1,13 @@
-"""Compares packets, ``swarm trace`` and ``swarm flows`` with a model, in random clusters.
+"""Compares packets, ``swarm trace``, ``swarm flows`` and the doctor with a model.
 
 Run it with ``make combinations``.
 
-Twenty consecutive seeds share a cluster, because building one costs most. Each seed draws its own
-policy, protocols and trace.
+Twenty consecutive seeds share a random cluster, because building one costs most. Each seed draws
+its own policy, protocols and trace, and some draw a breakage.
 
 - ``model``: the clusters and policies, and what must happen in them. Add a feature here first.
 - ``hosts`` builds a cluster, and ``traffic`` sends the packets.
+- ``doctor`` runs the doctor, with and without one of the ``breakages``.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from netns.combinations import model
+from netns.combinations.doctor import Doctor
 from netns.combinations.hosts import CombinedCluster, Host
 from netns.combinations.model import PROBES, TRACED, Cluster, Flow, Model, Policy
 from netns.combinations.traffic import Result, Traffic
@@ -47,6 +49,8 @@ ATTEMPTS = 10
 """Of such a connection: an agent may empty the cache at any time."""
 RESETS = 1
 """Packets of a TCP connection that a host receives even if the handshake skips it."""
+BROKEN = 0.25
+"""Share of the seeds with the doctor that also break something."""
 
 
 class Comparison:
@@ -55,6 +59,7 @@ class Comparison:
     def __init__(self, site: CombinedCluster, traffic: Traffic, seen: Counter[str]) -> None:
         self._site, self._traffic, self._seen = site, traffic, seen
         self._cluster, self._collector = site.cluster, Collector()
+        self._doctor = Doctor(site, traffic, seen, PATIENCE)
 
     def wait_until_connected(self) -> Iterator[str]:
         """Wait until routes, VIPs and published ports have propagated, without a policy."""
@@ -95,6 +100,23 @@ class Comparison:
         flows = set().union(*(result.path.flows for result in results))
         yield from self._flows(flows, optional, 0 if wrong else PATIENCE)
         self._seen.update(f"{each.path.kind}: {_outcome(each.path)}" for each in results)
+
+    def diagnoses(self, seed: int, share: float) -> Iterator[str]:
+        """Yield the doctor's mistakes under a seed's policy, which ``differences`` has enforced.
+
+        Only this ``share`` of the seeds runs it. A larger share includes the same seeds.
+        """
+        rng = random.Random(f"doctor {seed}")
+        is_chosen, is_broken = rng.random() < share, rng.random() < BROKEN
+        if not is_chosen:
+            return
+        yield from self._doctor.false_alarms()
+        yield from (f"doctor: {text}" for text in self._flows(set(), set(), 0))
+        if is_broken:
+            policy = Policy.draw(random.Random(seed), self._cluster)
+            yield from self._doctor.misses(rng, Model(self._cluster, policy))
+            self._site.enforce(Policy())
+            yield from self.wait_until_connected()
 
     def _choose(
         self, rng: random.Random, expected: Model, client: model.Box | None
@@ -223,7 +245,9 @@ def _outcome(path: model.Path) -> str:
     return "passes" if path.receivers else "refused" if path.refused else "dropped"
 
 
-def compare(number: int, seeds: list[int], seen: Counter[str]) -> tuple[int, list[str]] | None:
+def compare(
+    number: int, seeds: list[int], seen: Counter[str], doctor_share: float
+) -> tuple[int, list[str]] | None:
     """Try seeds in a new cluster; return the first failing seed and its differences."""
     cluster = Cluster(random.Random(f"cluster {number}"))
     with contextlib.ExitStack() as stack:
@@ -234,7 +258,8 @@ def compare(number: int, seeds: list[int], seen: Counter[str]) -> tuple[int, lis
         if found := list(comparison.wait_until_connected()):
             return seeds[0], [*found, *map(repr, cluster.apps)]
         for seed in seeds:
-            if found := list(comparison.differences(random.Random(seed))):
+            found = list(comparison.differences(random.Random(seed)))
+            if found := found or list(comparison.diagnoses(seed, doctor_share)):
                 policy = Policy.draw(random.Random(seed), cluster)
                 return seed, [
                     *found,
@@ -249,6 +274,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=100)
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--step", type=int, default=1, help="above 1, fewer seeds share a cluster")
+    parser.add_argument("--doctor", type=float, default=1, help="share of the seeds that run it")
     options = parser.parse_args()
     configure(level="error")
     # Every packet of a trace is answered here, however busy the machine is.
@@ -258,7 +284,7 @@ def main() -> int:
     seeds = range(options.first, options.first + options.seeds * options.step, options.step)
     seen, status = Counter[str](), 0
     for number, group in itertools.groupby(seeds, lambda seed: seed // SEEDS_PER_CLUSTER):
-        if failed := compare(number, list(group), seen):
+        if failed := compare(number, list(group), seen, options.doctor):
             repeat = f"to repeat: make combinations SEEDS=1 FIRST={failed[0]}"
             print(f"seed {failed[0]}:", *failed[1], repeat, sep="\n  ", file=sys.stderr, flush=True)
             status = 1

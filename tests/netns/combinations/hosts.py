@@ -16,6 +16,7 @@ import os
 import random
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from ipaddress import ip_address
 from pathlib import Path
@@ -44,9 +45,10 @@ from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import SwarmError
 from swarm.features import FEATURES_LABEL, Feature
 from swarm.linux.netns import NetnsDirectory, in_netns, in_new_netns, own_netns
-from swarm.reports.facts import Question
+from swarm.reports.facts import NodeFacts, Question
 from swarm.settings.policy import ALLOW, MODE, OUTBOUND
 from swarm.util.disk import DiskQueue
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 
 PATIENCE = 60.0
 
@@ -82,7 +84,36 @@ def _assigned(net: Net, addresses: tuple[str, ...]) -> model.NetworkAttachment:
     return model.NetworkAttachment(network=network_of(net), addresses=_with_length(addresses))
 
 
-def _ip(netns: str, *commands: str) -> None:
+def _container_id(box: Box) -> str:
+    return f"{box.app.number}{box.slot}".ljust(64, "c")
+
+
+def _task_of(box: Box) -> model.Task:
+    app = box.app
+    ports = tuple(
+        model.PortConfig(
+            protocol=model.PortProtocol[protocol.upper()],
+            target_port=port,
+            published_port=app.published(port),
+            publish_mode=model.PublishMode[app.publish.upper()],
+        )
+        for protocol, port in (PUBLISHED if app.publish else ())
+    )
+    service = app.name if app.is_service else ""
+    return model.Task(
+        id=box.name,
+        service_id=service,
+        slot=box.slot,
+        node_id=f"host{box.host}",
+        service_annotations=model.Annotations(name=service),
+        status=model.TaskStatus(state=model.TaskState.RUNNING),
+        desired_state=model.TaskState.RUNNING,
+        networks=tuple(_assigned(net, box.addresses(net)) for net in app.nets),
+        endpoint=model.Endpoint(ports=ports),
+    )
+
+
+def run_ip(netns: str, *commands: str) -> None:
     with in_netns(netns):
         subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
@@ -165,11 +196,22 @@ class Host:
                 self.networks.local.set_gossip(self)
                 member = SimpleNamespace(
                     networks=lambda: self.networks,
-                    running=SimpleNamespace(dataplane=self.plane, flows=flows, data_path_port=4789),
+                    running=SimpleNamespace(
+                        dataplane=self.plane,
+                        flows=flows,
+                        data_path_port=4789,
+                        running_tasks=self._running_tasks,
+                    ),
+                    settings=SimpleNamespace(run_dir=run_dir),
+                    engine=SimpleNamespace(is_up=False),
                     info=SimpleNamespace(addresses=SimpleNamespace(data_path=str(self.vtep))),
                 )
                 self.answers = Answers(member, SimpleNamespace(list=list))
                 ready.set_result(None)
+
+    def _running_tasks(self) -> list[tuple[model.Task, str]]:
+        boxes = (box for box in self.site.cluster.boxes if box.host == self.number)
+        return [(_task_of(box), _container_id(box)) for box in boxes]
 
     def forwarded(self) -> int:
         """Count the packets that its routers have forwarded on the ordinary path."""
@@ -190,7 +232,7 @@ class Host:
         await self.plane.examine_tunnels([])  # from now on, it answers path probes
 
     async def _run_box(self, box: Box) -> None:
-        app, container_id = box.app, f"{box.app.number}{box.slot}".ljust(64, "c")
+        app, container_id = box.app, _container_id(box)
         ports = tuple(f"{app.published(port)}:{port}/{protocol}" for protocol, port in PUBLISHED)
         for net in app.nets:
             service = ServiceConfig(
@@ -265,7 +307,7 @@ def _limits(app: App, policy: Policy) -> dict[str, str]:
 class CombinedCluster:
     """A running cluster.
 
-    It is also the client of a manager, for ``swarm trace`` and ``swarm flows``.
+    It is also the client of a manager, for ``swarm trace``, ``swarm flows`` and the doctor.
 
     Attributes:
         netns: of each container by its name, and of the host ``outside``, which is also the switch
@@ -286,7 +328,7 @@ class CombinedCluster:
         self.everywhere(Host.run_boxes)
         if cluster.nets[0].gateway:
             address = cluster.nets[0].behind_gateway
-            _ip(self.netns[cluster.boxes[0].name], f"address add {address} dev lo")
+            run_ip(self.netns[cluster.boxes[0].name], f"address add {address} dev lo")
 
     def new_netns(self) -> str:
         with in_new_netns():
@@ -299,7 +341,7 @@ class CombinedCluster:
 
     def _connect_hosts(self) -> None:
         mtu = f"mtu {self.cluster.mtu}"
-        _ip(
+        run_ip(
             self.netns["outside"],
             "link set lo up",
             "link add br0 up type bridge mcast_snooping 0",
@@ -321,7 +363,7 @@ class CombinedCluster:
                     f"address add {host.vtep}/32 dev vpn",
                     "route add 192.0.2.0/24 dev eth0",
                 ]
-            _ip(
+            run_ip(
                 host.netns,
                 *(f"link set {name} up" for name in ("lo", "eth0")),
                 *ipv4,
@@ -371,10 +413,22 @@ class CombinedCluster:
             model.Node(
                 id=host.node_name,
                 description=model.NodeDescription(hostname=host.node_name, engine=engine),
-                status=model.NodeStatus(addr=str(host.vtep)),
+                status=model.NodeStatus(state=model.NodeState.READY, addr=str(host.vtep)),
             )
             for host in self.hosts
         ]
+
+    def facts(self) -> ClusterFacts:
+        """Return what the doctor has collected when it begins to test the services."""
+        return ClusterFacts(
+            nodes={node.id: node for node in self.nodes()},
+            answers={
+                host.node_name: NodeFacts(advertise_addr=str(host.vtep)) for host in self.hosts
+            },
+            networks=self._networks,
+            tasks=list(map(_task_of, self.cluster.boxes)),
+            now=time.time_ns(),
+        )
 
     def networks(self) -> list[model.Network]:
         return self._networks

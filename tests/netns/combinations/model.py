@@ -17,6 +17,8 @@ EVERYONE = "224.0.0.1"
 TRACED = 81
 """The TCP port that only traces use."""
 PROBES = (("tcp", 80), ("udp", 80), ("tcp", 5432), ("icmp", 0))
+SERVED = (("tcp", 80), ("udp", 80), ("tcp", TRACED), ("tcp", 5432))
+"""The ports on which every container listens."""
 PUBLISHED = (("tcp", 80), ("udp", 80), ("tcp", TRACED))
 """The ports that a service publishes, if any."""
 

@@ -8,13 +8,13 @@ import selectors
 import socket
 import struct
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 import dns.message
 import dns.rrset
-from netns.combinations.model import OUTSIDE, TRACED, Path
+from netns.combinations.model import OUTSIDE, SERVED, Path
 
 from swarm.linux.netns import in_netns
 
@@ -68,13 +68,11 @@ class Traffic:
         self._numbers = itertools.count(10000)
         self._results: dict[int, Result] = {}
         self._accepted: list[socket.socket] = []
+        self._strangers: list[str] | None = None
+        self._listeners: list[socket.socket] = []
+        self.restart_listeners()
         for name, path in netns.items():
             with in_netns(path):
-                for port in (80, TRACED, 5432):
-                    server = socket.create_server(
-                        ("::", port), family=socket.AF_INET6, dualstack_ipv6=True
-                    )
-                    self._watch(server, partial(self._accept, name))
                 server = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
                 server.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
                 server.setsockopt(socket.IPPROTO_IP, 49, 1)  # IP_MULTICAST_ALL
@@ -83,7 +81,23 @@ class Traffic:
                 for address in OUTSIDE[:2] if name == "outside" else ():
                     server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
                     server.bind((address, 53))
-                    self._watch(server, _answer_query)
+                    self._watch(server, self._serve_query)
+
+    def restart_listeners(self) -> None:
+        """Replace the TCP servers. That ends the handshakes which a broken path has left open.
+
+        Their retransmissions would otherwise go on for a minute, and meet a later policy.
+        """
+        while self._listeners:
+            self._close(self._listeners.pop())
+        for name, path in self._netns.items():
+            with in_netns(path):
+                for port in (port for protocol, port in SERVED if protocol == "tcp"):
+                    server = socket.create_server(
+                        ("::", port), family=socket.AF_INET6, dualstack_ipv6=True
+                    )
+                    self._listeners.append(server)
+                    self._watch(server, partial(self._accept, name))
 
     def close(self) -> None:
         for key in list(self._selector.get_map().values()):
@@ -114,7 +128,27 @@ class Traffic:
 
     # Servers
 
+    @contextlib.contextmanager
+    def recording_strangers(self) -> Iterator[list[str]]:
+        """List what the servers receive during a block in which our own clients are idle."""
+        self.hang_up()
+        self._strangers = []
+        try:
+            yield self._strangers
+            self.hang_up()
+        finally:
+            self._strangers = None
+
+    def _note_stranger(self, text: str) -> None:
+        if self._strangers is not None:
+            self._strangers.append(text)
+
+    def _serve_query(self, sock: socket.socket) -> None:
+        self._note_stranger("a name server outside has received a query")
+        _answer_query(sock)
+
     def _accept(self, name: str, server: socket.socket) -> None:
+        self._note_stranger(f"{name} has received a connection to port {server.getsockname()[1]}")
         with contextlib.suppress(OSError):
             self._accepted.append(server.accept()[0])
             self._watch(self._accepted[-1], partial(self._echo, name))
@@ -129,7 +163,12 @@ class Traffic:
 
     def _echo_datagram(self, name: str, sock: socket.socket) -> None:
         data, ((level, kind, info),), _, client = sock.recvmsg(9999, 99)
-        result = self._results[_HEAD.unpack_from(data)[-1]]
+        result = self._results.get(_HEAD.unpack_from(data.ljust(_HEAD.size))[-1])
+        if result is None:
+            text = f"{name} has received the datagram {data[:20]!r} from {client[0]}"
+            assert self._strangers is not None, text
+            self._note_stranger(text)
+            return
         result.reached.add(name)
         if result.path.kind != "multicast":
             with contextlib.suppress(OSError):
@@ -138,13 +177,14 @@ class Traffic:
     # Clients
 
     def attempt(self, results: Sequence[Result], seconds: float) -> None:
-        """Try a client's paths concurrently, and wait for the expected results.
+        """Try paths concurrently, and wait for the expected results.
 
         Unexpected traffic is recorded even if it arrives later.
         """
-        client = results[0].path.client
-        with in_netns(self._netns[client.name if client else "outside"]):
-            sockets = [self._open(result) for result in results]
+        sockets = []
+        for client, own in itertools.groupby(results, lambda result: result.path.client):
+            with in_netns(self._netns[client.name if client else "outside"]):
+                sockets += map(self._open, own)
         self._run(lambda: all(result.is_complete for result in results), seconds)
         for sock in sockets:
             self._close(sock)
