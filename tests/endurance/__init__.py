@@ -12,6 +12,8 @@ finds a problem in it:
 - ``streams`` does the same with an exec and an event stream on each Docker socket.
 - ``leftovers`` and ``resources`` examine the hosts after everything has been removed.
 
+``diagnosis`` requires ``swarm doctor`` to name the services that stay unreachable.
+
 An operation, a fault or a check is one function and one entry in the table at the end of its
 module. The ``journal`` records the steps.
 """

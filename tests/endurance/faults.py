@@ -14,7 +14,7 @@ from typing import Literal
 from support.lab import announced, stalls
 from support.waiting import wait_until
 
-from endurance import busy_engine, partial_faults
+from endurance import busy_engine, partial_faults, silent_faults
 from endurance.testbed import COMMAND_SECONDS, HOSTS, Testbed
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
@@ -214,6 +214,7 @@ def _find(bed: Testbed, host: str, role: str) -> int:
 _crash = partial(stop_agent, signal.SIGKILL, others=("manager", "front", "api"))
 _hanging_disk = partial(delay_syncs, "manager", stalls.HANG_SECONDS)
 _tunnel_fault = partial(Kind, partitions=True, fails_requests=True, alone=True)
+_silent_fault = partial(Kind, instant=True, alone=True, runs_tasks=True)
 
 FAULTS = {
     "restart-agent": Kind(
@@ -263,6 +264,9 @@ FAULTS = {
     "block-tunnels": _tunnel_fault(partial_faults.block_tunnels),
     "block-tunnel-pair": _tunnel_fault(partial_faults.block_pair, hosts=2),
     "block-tunnel-one-way": _tunnel_fault(partial_faults.block_one_way, hosts=2),
+    "filter-in-task": _silent_fault(silent_faults.filter_in_task),
+    "blackhole-in-task": _silent_fault(silent_faults.blackhole_in_task),
+    "filter-published-port": _silent_fault(silent_faults.filter_published_port),
     "lose-packets": Kind(lose_packets, fails_requests=True),
     "fill-disk": Kind(fill_disk, kills=True, fails_requests=True),
     "slow-registry": Kind(lambda bed: bed.site.stack.registry.slow(), hosts=0),

@@ -5,13 +5,13 @@ Each check yields the problems that it finds.
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from support.lab import announced
 
+from endurance.diagnosis import ask_doctor
 from endurance.snapshot import Snapshot, environment_of
 from endurance.testbed import Testbed
 from endurance.workload import DATABASE, PROXY, probe
@@ -176,12 +176,7 @@ def backends(bed: Testbed, now: Snapshot) -> Iterator[str]:
 
 def doctor(bed: Testbed, now: Snapshot) -> Iterator[str]:
     """``swarm doctor`` names the host of an outage, and finds nothing otherwise."""
-    state_dir = bed.lab.state.state_dir(now.manager)
-    result = bed.run(now.manager, "swarm", "doctor", f"--state-dir={state_dir}", "--format=json")
-    if not result.stdout:
-        yield f"swarm doctor fails: {result.stderr.strip()}"
-        return
-    checks = json.loads(result.stdout)[0]["Checks"]
+    checks = ask_doctor(bed, now.manager)
     failures = [each["Text"] for each in checks if each["Status"] == "failed"]
     if not now.outage:
         yield from (f"swarm doctor says: {text}" for text in failures)

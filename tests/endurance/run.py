@@ -20,7 +20,7 @@ from pprint import pformat
 from support.application.client import failures
 from support.waiting import wait_until
 
-from endurance import application, leftovers, reports, traffic, workload
+from endurance import application, diagnosis, leftovers, reports, traffic, workload
 from endurance.busy_engine import HeldUpError
 from endurance.connections import Connections
 from endurance.etcd import Etcd
@@ -29,6 +29,7 @@ from endurance.journal import Journal
 from endurance.partial_faults import NoFailoverError
 from endurance.plan import PlannedFault, PlannedOperation, Planner, Round
 from endurance.resources import Resources
+from endurance.silent_faults import UnnoticedError
 from endurance.snapshot import Container, Outage, Snapshot
 from endurance.streams import Streams
 from endurance.testbed import COMMAND_SECONDS, Testbed
@@ -193,6 +194,8 @@ class Run:
             self._fail(None, [f"during {fault}, {error}"])
         except NoFailoverError as error:
             self._fail(None, [f"requests keep failing during {fault}: {error}"])
+        except UnnoticedError as error:
+            self._fail(None, [f"during {fault}, {problem}" for problem in error.args])
 
     @contextmanager
     def _applied(self, fault: PlannedFault) -> Iterator[None]:
@@ -287,7 +290,8 @@ class Run:
             wait_until(passes, seconds=self._patience, what="", pause=POLL_SECONDS)
         except DeadlineError:
             if not passes(thorough=True):
-                self._fail(now, problems)
+                opinion = diagnosis.second_opinion(self._bed, now) if now else ()
+                self._fail(now, [*problems, *opinion])
         return now
 
     def _fail(self, now: Snapshot | None, problems: list[str]) -> None:

@@ -6,6 +6,7 @@ import errno
 import itertools
 import socket
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
 import dns.exception
@@ -36,6 +37,19 @@ def dial(address: str, port: int = PORT) -> tuple[socket.socket, str]:
         raise
 
 
+def dial_error(netns: Path, address: str, port: int) -> str:
+    """Connect from a namespace, and return the error or ""."""
+
+    def attempt() -> str:
+        try:
+            dial(address, port)[0].close()
+        except OSError as error:
+            return f"{address}:{port} fails with {error!r}"
+        return ""
+
+    return run_in_netns(netns, attempt)
+
+
 def netns_of(container: Container) -> Path:
     return container.process / "ns/net"
 
@@ -61,6 +75,41 @@ def published_ports(bed: Testbed, now: Snapshot) -> Iterator[str]:
             yield from _inside(state.underlay_netns, _answers, *target, now.backends(service))
 
 
+def unreachable(bed: Testbed, now: Snapshot, services: Iterable[str]) -> dict[str, str]:
+    """Return an error for each of these services that runs, but is dead at one of its addresses."""
+    found = {}
+    for service in filter(now.backends, services):
+        for address, port, clients in _entrances(bed, now, service):
+            errors = (dial_error(netns, address, port) for netns in clients)
+            if clients and (error := next(errors)) and all(errors):
+                found[service] = error
+                break
+    return found
+
+
+def _entrances(bed: Testbed, now: Snapshot, service: str) -> Iterator[tuple[str, int, list[Path]]]:
+    """Yield the addresses and ports of an echo service, with the namespaces of their clients."""
+    state = bed.lab.state
+    for host in now.hosts if service in PUBLISHED else ():
+        yield state.hosts[host].address, PUBLISHED[service], [state.underlay_netns]
+    for network in SUBNETS.keys() & now.virtual_addresses(service).keys():
+        clients = [
+            each
+            for each in now.running_containers()
+            if network in each.addresses and _is_allowed(now, network, each, service)
+        ]
+        yield now.virtual_addresses(service)[network], PORT, list(map(netns_of, clients))
+        for server in (each for each in now.backends(service) if network in each.addresses):
+            remote = [netns_of(each) for each in clients if each.host != server.host]
+            yield server.addresses[network], PORT, remote
+
+
+def _is_allowed(now: Snapshot, network: str, client: Container, service: str) -> bool:
+    enforces = now.networks[network]["Labels"].get("overswarm.policy") == "enforce"
+    labels = now.services[service]["Spec"]["Labels"] if service in now.services else {}
+    return not enforces or f"container:{client.name}" in labels.get("overswarm.allow", "")
+
+
 def _names(now: Snapshot, network: str, client: Container) -> Iterator[str]:
     wanted: dict[str, set[str]] = {
         name: set() for name in TRANSIENT_NAMES if name not in now.services
@@ -80,12 +129,7 @@ def _names(now: Snapshot, network: str, client: Container) -> Iterator[str]:
 
 
 def _servers(now: Snapshot, network: str, client: Container) -> Iterator[str]:
-    enforces = now.networks[network]["Labels"].get("overswarm.policy") == "enforce"
-
-    def allowed(service: str) -> bool:
-        labels = now.services[service]["Spec"]["Labels"] if service in now.services else {}
-        return not enforces or f"container:{client.name}" in labels.get("overswarm.allow", "")
-
+    allowed = partial(_is_allowed, now, network, client)
     services = {task.id: task.service for task in now.tasks}
     for server in now.running_containers():
         if network in server.addresses and server != client:
