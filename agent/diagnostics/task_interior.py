@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
+from typing import Final
 
 from agent.diagnostics import listeners
 from agent.diagnostics.processes import Processes, name_servers_of, stopped_servers
@@ -16,6 +17,9 @@ from swarm.linux.netns import in_netns
 from swarm.reports.facts import TaskEndpointFacts, TaskFacts, WayOut
 from swarm.reports.packets import NOWHERE
 from swarm.util.ip import IPAddress
+
+MAX_TASK_ADDRESSES: Final = 50
+"""A task with more addresses is described without them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +61,7 @@ def look_inside(interior: Interior, processes: Processes, other_node: IPAddress 
         task,
         endpoints=tuple(_with_present(it, present, interior.bridged) for it in task.endpoints),
         listeners=listeners.describe(published if task.is_on_host else published + others, {}),
+        addresses=tuple(sorted(present)) if len(present) <= MAX_TASK_ADDRESSES else (),
         stopped_servers=stopped_servers(pids, {sock.inode for sock in listening}),
     )
     return replace(interior, facts=task, pid=min(pids, default=0))
@@ -109,5 +114,9 @@ def _with_present(
     """
     endpoint = facts.endpoint
     is_kept = endpoint.endpoint_id not in bridged
-    addresses = (it for it in endpoint.addresses if it in present or (is_kept and ":" not in it))
-    return replace(facts, endpoint=replace(endpoint, addresses=tuple(addresses)))
+    addresses = [it for it in endpoint.addresses if it in present or (is_kept and ":" not in it)]
+    return replace(
+        facts,
+        endpoint=replace(endpoint, addresses=tuple(addresses)),
+        lacks_ipv6=is_kept and len(addresses) < len(endpoint.addresses),
+    )

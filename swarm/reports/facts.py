@@ -412,6 +412,7 @@ class TaskEndpointFacts:
     endpoint: EndpointFacts = EndpointFacts()
     is_ingress: bool = False
     state: str = ""
+    lacks_ipv6: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -451,6 +452,7 @@ class TaskFacts:
     is_on_host: bool = False
     is_paused: bool = False
     stopped_servers: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()
     may_route: bool = False
     lookup: ConnectionFacts | None = None
     has_own_resolver: bool = False

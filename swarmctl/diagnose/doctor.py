@@ -123,7 +123,7 @@ def examine_service(
             "service", reference, services, lambda it: (it.id, it.spec.annotations.name)
         )
         if service is None:
-            raise NotFoundError(f"service {reference} not found: 'swarm service ls' lists them")
+            raise NotFoundError(f"service {reference} not found; see 'swarm service ls'")
     elif client.info().manager:
         yield failed("cluster", nodes.limit, "run 'swarm doctor' without a service")
     else:
@@ -132,6 +132,12 @@ def examine_service(
     facts = _collect(client, nodes, progress)
     if service is not None:
         yield from judge_services(replace(facts, services={service.id: service}))
+        running, wanted = facts.count_tasks(service)
+        if wanted and not running and service.job_status is None:
+            name = service.spec.annotations.name
+            fix = f"see 'swarm service ps --no-trunc {name}'"
+            yield failed("tasks", f"no task of {name} is running", fix, "not-running")
+            return
     progress("Testing the service")
     yield from check_services(nodes, facts, service.spec.annotations.name if service else reference)
 

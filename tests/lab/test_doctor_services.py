@@ -283,6 +283,15 @@ def test_servers_that_nobody_can_reach(site, extra):
     assert site.doctor("plain").passed == {"tasks", "published", "outbound"}
 
 
+def test_a_service_without_a_running_task_fails(site):
+    options = ("-d", "--name=idle", "--constraint=node.hostname==none")
+    site.cluster.swarm("m1", "service", "create", *options, "--", "true")
+    try:
+        assert_lines(site.doctor("idle").lines("failed"), "failed tasks not-running: no task of*")
+    finally:
+        site.cluster.swarm("m1", "service", "rm", "idle")
+
+
 def test_one_broken_replica_among_others_is_found(site, extra):
     site.create("trio", "--replicas=3", "-p8084:80")
     with site.changed("trio", *firewall("input", "tcp dport 80 drop")):
@@ -331,7 +340,7 @@ def test_closed_paths_raise_no_alarm_and_nobody_sees_the_packets(site, extra):
     assert_lines(
         report.untested,
         "*the ports of closed from outside their node, because their allowlists*",
-        "*the overlay networks of closed, because policies admit no running container*",
+        "*closed on strict, because policies admit no running container*",
         "*the way out of closed, because outbound rules*",
     )
     assert site.doctor("open").passed == set(TOPICS)

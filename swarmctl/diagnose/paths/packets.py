@@ -220,13 +220,13 @@ def judge_listeners(
     return Ending(
         stop=stop,
         cause=Cause.WRONG_ADDRESS,
-        text=f"the server in {stop} listens on port {port}/{protocol} only at {bound}",
+        text=f"the server {stop.within} listens on port {port}/{protocol} only at {bound}",
         fix="configure it to listen on " + ("::" if ":" in address else "0.0.0.0"),
     )
 
 
 def no_server(stop: Stop, listeners: Sequence[ListenerFacts], protocol: str, port: int) -> Ending:
-    text = f"nothing in {stop} listens on port {port}/{protocol}"
+    text = f"nothing {stop.within} listens on port {port}/{protocol}"
     if listeners:
         text += f", only on {listed_ports(listeners)}"
     fix = "unless that is intended, correct the port, or look for the reason in the task's log"

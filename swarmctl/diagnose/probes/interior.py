@@ -27,6 +27,7 @@ def judge_task(task: SurveyedTask) -> Iterator[Result]:
         yield untested(subject, "{}", task.facts.error, str(task))
         return
     yield from _judge_processes(task)
+    yield from _judge_reach(task)
     yield from _judge_names(task)
     yield from _judge_route(task)
 
@@ -79,7 +80,7 @@ def _judge_processes(task: SurveyedTask) -> Iterator[Result]:
             result,
             status=Status.FAILED,
             text=f"a signal has stopped the server {', '.join(facts.stopped_servers)} in {{}}",
-            fix="send it SIGCONT",
+            fix=f"run on {task.node.name}: kill -CONT PID, with the PID from 'ps'",
         )
     elif queued := [sock for sock in facts.listeners if sock.waiting]:
         yield replace(
@@ -112,6 +113,24 @@ def _is_for_itself(task: SurveyedTask) -> bool:
 def is_loopback(sock: ListenerFacts) -> bool:
     address = ip_address(sock.address)
     return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+
+
+def _judge_reach(task: SurveyedTask) -> Iterator[Result]:
+    """Yield a result for each way to a task that gets no test packet."""
+    facts = task.facts
+    if facts.is_on_host and not facts.ports:
+        subject = _subject(task, Topic.PUBLISHED, "host")
+        yield untested(subject, "{}", "no port is published from the host's network")
+    for it in facts.endpoints:
+        if it.lacks_ipv6 and not it.is_ingress and facts.listeners:
+            network = it.endpoint.network
+            yield replace(
+                _result(task, Topic.OVERLAY, f"{network} IPv6"),
+                status=Status.WARNING,
+                text=f"clients get an IPv6 address on network {network} that is missing in {{}}",
+                fix="leave IPv6 turned on in the task, or use a network without IPv6",
+                fault="no-answer",
+            )
 
 
 def _judge_names(task: SurveyedTask) -> Iterator[Result]:

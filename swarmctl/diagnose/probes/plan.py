@@ -136,11 +136,11 @@ def plan_overlay(
         if server not in clients:
             if place not in reached and server.protocol != "icmp":
                 reason = (
-                    "policies admit no running container"
+                    "policies admit no running container to its ports"
                     if place in closed
-                    else "no other container is on them"
+                    else "no other container was found there"
                 )
-                yield untested(subject, "the overlay networks of {}", reason)
+                yield untested(subject, "{}", reason, f"{facts.service} on {endpoint.network}")
             continue
         client = clients[server]
         yield _to_task(server, client)
@@ -269,7 +269,7 @@ def _outside_client(
 ) -> SurveyedNode | str:
     """Return another node that may use a node's port, or the reason why there is none."""
     if len(nodes) == 1:
-        return "no other node can send test packets"
+        return "only one node takes part in the test"
     address = ip_address(entry.address)
     if address.version != 4:
         return "the nodes have IPv6 addresses"

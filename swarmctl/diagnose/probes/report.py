@@ -63,7 +63,7 @@ def _check(topic: Topic, group: list[Result]) -> Check:
     titles = sorted({result.title for result in group}, key=natural)
     named = ", ".join(titles[:MAX_TITLES])
     if others := [result for result in group if result.title not in titles[:MAX_TITLES]]:
-        named += f" and {len(titles) - MAX_TITLES} more, of {_services(others)}"
+        named += f" and {len(titles) - MAX_TITLES} more (services: {_services(others)})"
     first = group[0]
     text = first.text.replace("{}", named, 1)
     return Check(name=topic, status=first.status, text=text, fix=first.fix, fault=first.fault)

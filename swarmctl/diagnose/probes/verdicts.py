@@ -62,8 +62,25 @@ def ending_of(probe: Probe, outcome: Outcome) -> Ending | None:
         # Nobody relies on a task's answers to pings. That they arrive is enough.
         return ending if ending.cause in {Cause.ROUTING, Cause.IN_TRANSIT} else None
     if probe.entry is not None and ending.stop == probe.entry.host and arrival is None:
-        return _at_entry(ending, outcome)
+        return _redirection(probe, outcome) or _at_entry(ending, outcome)
     return ending
+
+
+def _redirection(probe: Probe, outcome: Outcome) -> Ending | None:
+    """Return an ending if a host gives a packet for a host-mode port a foreign destination."""
+    if probe.balancer is not None or not probe.subject.task_id or not outcome.there:
+        return None
+    (task,) = probe.tasks.values()
+    stop, sighting = outcome.there[-1]
+    expected = {probe.journey.packet.address, *task.node.facts.addresses, *task.facts.addresses}
+    if not task.facts.addresses or sighting.destination in expected:
+        return None
+    return Ending(
+        stop=stop,
+        cause=Cause.ROUTING,
+        text=f"NAT on {stop} sends the packets to {sighting.destination}, which is not the task",
+        fix=f"remove that rule, which 'iptables-save -t nat' or 'nft list ruleset' shows on {stop}",
+    )
 
 
 def _at_entry(ending: Ending, outcome: Outcome) -> Ending:
@@ -117,6 +134,9 @@ def judge(probe: Probe, outcome: Outcome, ending: Ending) -> Result:
     title = probe.title
     if probe.entry is not None and not is_inside_task:
         title += f" on {probe.entry.name}"
+    destination = probe.journey.packet.address
+    if subject.topic is Topic.OUTBOUND and probe.journey.hold is None:
+        ending = replace(ending, text=f"{ending.text}, in a test towards {destination}")
     result = judge_ending(subject, title, ending, probe.tasks.get(ending.stop))
     if _is_between_hosts(probe, outcome, ending):
         return replace(result, status=Status.WARNING, fix=_BETWEEN_NODES)

@@ -55,6 +55,7 @@ def listener(port=80, protocol="tcp", address="0.0.0.0", **more):
 
 NODES = (node(1), node(2))
 PORT = PublishedPortFacts(protocol="tcp", published=8080, target=80, in_mesh=True, clients="any")
+WITHOUT_IPV6 = replace(endpoint("blue", "10.0.1.3"), lacks_ipv6=True)
 UDP_PORT = replace(PORT, protocol="udp")
 CLIENT = Client(
     NODES[1],
@@ -235,6 +236,18 @@ def test_an_answer_counts_only_if_it_has_come_through_the_mesh():
     )
 
 
+@pytest.mark.parametrize(
+    ("destination", "status", "words"),
+    [("172.17.0.99", Status.FAILED, "NAT on w1 sends"), ("172.18.0.2", Status.WARNING, "a rule")],
+)
+def test_a_stale_nat_rule_is_not_blamed_on_the_firewall(destination, status, words):
+    tested = task(ports=(replace(PORT, in_mesh=False),), addresses=("172.18.0.2",))
+    from_own_node, _ = plan.plan_ports(tested, NODES)
+    result = verdict(from_own_node, [(0, DROPPED | {"destination": destination})])
+    assert result.status is status
+    assert words in result.text
+
+
 def test_a_task_need_not_answer_pings_and_a_client_need_not_reach_every_server():
     (ping,) = all_probes(task(ports=(), listeners=()))
     assert verdict(ping, [(3, DROPPED)]) is None
@@ -258,6 +271,9 @@ def test_a_task_need_not_answer_pings_and_a_client_need_not_reach_every_server()
         ({"way_out": WayOut.NO_ROUTE, "may_route": True}, Status.WARNING, "outside"),
         ({"way_out": WayOut.OWN_ROUTE}, Status.UNKNOWN, ""),
         ({"error": "it has ended"}, Status.UNKNOWN, ""),
+        ({"is_on_host": True, "ports": (), "endpoints": ()}, Status.UNKNOWN, ""),
+        ({"endpoints": (WITHOUT_IPV6,)}, Status.WARNING, "no-answer"),
+        ({"endpoints": (WITHOUT_IPV6,), "listeners": ()}, None, ""),
     ],
 )
 def test_what_a_survey_shows(changes, status, fault):
