@@ -207,12 +207,13 @@ async def _probation(crashes: Crashes, docker: DockerSocket, member: Member) -> 
     if not crashes.is_repeated:
         return
     if crashes.is_loop:
-        member.status.crash_problem = status_message(
+        problem = status_message(
             f"the daemon has crashed at least {LOOP_RUNS} times in a row",
             "see 'journalctl -u swarm' on that node",
         )
+        member.status.set_crash_problem(problem)
     await first_of(asyncio.sleep(crashes.probation), docker.run_detached())
-    member.status.crash_problem = ""
+    member.status.set_crash_problem("")
     member.status.changes.notify()
 
 

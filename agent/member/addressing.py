@@ -44,7 +44,7 @@ async def set_addresses(member: Member, options: AddressOptions) -> MemberInfo:
 
     This also rebuilds a damaged ``node.json``.
     """
-    async with member.status.changing:
+    async with member.changing:
         if member.info is not None:
             if options == AddressOptions():
                 raise InvalidArgumentError(
@@ -70,13 +70,13 @@ async def reconnect(member: Member, remotes: Sequence[str]) -> None:
     is locked.
     """
     peers = [Peer(addr=addr) for addr in manager_addresses(remotes)]
-    async with member.status.changing:
+    async with member.changing:
         member.status.require_member(NOT_IN_SWARM)
         await member.pause_running()
         known = [peer for peer in member.state_dir.managers if peer.node_id]
         await member.state_dir.save_managers((*peers, *known))
-        if member.status.manager is not None:
-            await member.status.manager.reconfigure()
+        if member.manager is not None:
+            await member.manager.reconfigure()
     await member.waits.until_active(RECONNECT_TIMEOUT)
     if member.status.lifecycle is Lifecycle.LOCKED:
         raise PreconditionError(f"the addresses are saved, but {LOCKED}")
@@ -107,7 +107,7 @@ async def follow_host(member: Member) -> None:
         while True:
             member.check_addresses.clear()
             is_settled = True
-            async with member.status.changing:
+            async with member.changing:
                 try:
                     if member.info is not None:
                         is_settled = await _follow_once(member, member.info)
@@ -132,7 +132,7 @@ async def _follow_once(member: Member, info: MemberInfo) -> bool:
         if is_only_node is None and fallback.listen != info.addresses.listen:
             # The manager cannot answer until it has an address to listen on.
             await move(member, on_loopback)
-            member.status.membership.address_problem = problem
+            member.status.set_address_problem(problem)
             info = on_loopback
             is_only_node = await _is_only_node(member)
         if is_only_node:
@@ -141,7 +141,7 @@ async def _follow_once(member: Member, info: MemberInfo) -> bool:
             wanted = on_loopback
     if wanted != info:
         await move(member, wanted)
-    member.status.membership.address_problem = problem
+    member.status.set_address_problem(problem)
     member.status.changes.notify()
     return wanted == info and follow.is_settled(addresses, host)
 
@@ -171,7 +171,7 @@ async def move(member: Member, info: MemberInfo) -> None:
     old = member.info
     if old is not None and follow.in_use(old.addresses) == follow.in_use(info.addresses):
         await member.state_dir.save(info)
-        member.status.info = info
+        member.status.set_info(info)
         return
     log.info(
         "member.moving", advertise=info.addresses.advertise, data_path=info.addresses.data_path
@@ -184,12 +184,10 @@ async def move(member: Member, info: MemberInfo) -> None:
     member.run_dir.forget_gossip_name()
     member.state_dir.learn_nat_problem("")
     await member.state_dir.save(info)
-    member.status.info = info
-    member.status.membership.damage = ""
-    member.status.membership.address_problem = ""
+    member.status.set_moved(info)
     is_same_manager = old is not None and _of_manager(old) == _of_manager(info)
-    if member.status.manager is not None and not is_same_manager:
-        await member.status.manager.reconfigure()
+    if member.manager is not None and not is_same_manager:
+        await member.manager.reconfigure()
 
 
 def _of_manager(info: MemberInfo) -> tuple[str, str]:

@@ -62,7 +62,7 @@ class InitResult(NamedTuple):
 
 async def init(member: Member, options: InitOptions) -> InitResult:
     """Create a cluster with this node as its manager, or recover the cluster of this manager."""
-    async with member.status.changing:
+    async with member.changing:
         if options.force_new_cluster and member.info is not None:
             info = await _force_new_cluster(member, options)
             warnings = await recovery.apply_options(member.manager_client, info.node_id, options)
@@ -96,7 +96,7 @@ async def restore(
 
     The source is the encrypted backup ``sealed``, or the compressed ``state`` if that is given.
     """
-    async with member.status.changing:
+    async with member.changing:
         if member.info is not None:
             raise PreconditionError(ALREADY_MEMBER)
         if state:
@@ -108,7 +108,7 @@ async def restore(
         async with _all_or_nothing(member):
             await member.state_dir.save_backup(state)
             await member.state_dir.save_manager_config(restore_config(options, addresses))
-            await member.role.start_manager().ready(max(START_TIMEOUT, member.status.min_timeout))
+            await member.role.start_manager().ready(max(START_TIMEOUT, member.min_timeout))
             # The other nodes do not know this manager. Those whose gossip keys still match
             # find it in gossip, and it sends all of them a notice.
             nodes = await member.manager_client.node_addresses()
@@ -156,7 +156,7 @@ async def _force_new_cluster(member: Member, options: AddressOptions) -> MemberI
 
 async def join(member: Member, options: JoinOptions) -> MemberInfo:
     """Join a cluster, in the role that the token or the certificate gives this node."""
-    async with member.status.changing:
+    async with member.changing:
         if member.info is not None:
             raise PreconditionError(ALREADY_MEMBER)
         if options.credentials is None:
@@ -188,17 +188,18 @@ async def _enter(
     identity = credentials.identity
     if identity is None:
         raise InvariantError("a new member has no certificate")
-    info = member.status.info = MemberInfo(
+    info = MemberInfo(
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,
         manager=identity.role is Role.MANAGER,
         addresses=addresses,
     )
+    member.status.set_info(info)
     await member.state_dir.save(info)
     own = manager == addresses.manager
     await member.state_dir.save_managers((Peer(node_id=info.node_id if own else "", addr=manager),))
     member.check_addresses.set()
-    if info.manager and member.status.manager is None:
+    if info.manager and member.manager is None:
         await member.role.start_manager().ready(START_TIMEOUT)
     accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     member.start_running(accepted)
@@ -212,8 +213,8 @@ async def _wait_until_accepted(member: Member, accepted: asyncio.Future[None]) -
 
     Each step has its own timeout, so that a slow start is not blamed on the manager.
     """
-    accept = max(ACCEPT_TIMEOUT, member.status.min_timeout)
-    start = max(START_TIMEOUT, member.status.min_timeout)
+    accept = max(ACCEPT_TIMEOUT, member.min_timeout)
+    start = max(START_TIMEOUT, member.min_timeout)
     problem = f"the manager did not accept this node within {accept:.0f} s"
     try:
         await asyncio.wait({accepted}, timeout=accept)

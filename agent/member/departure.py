@@ -11,7 +11,6 @@ import structlog
 from agent.engines.cni.files import RuntimeFiles
 from agent.member.cleanup import remove_dataplane
 from agent.member.member import Member
-from agent.member.membership import Membership
 from agent.member.state import MemberInfo
 from agent.member.status import Lifecycle
 from swarm.contract import NOT_IN_SWARM
@@ -45,7 +44,7 @@ async def leave(member: Member, *, force: bool = False) -> None:
     tasks are being stopped, the node leaves even if the caller is cancelled.
     """
     async with contextlib.AsyncExitStack() as lock:
-        await lock.enter_async_context(member.status.changing)
+        await lock.enter_async_context(member.changing)
         if member.status.membership.damage and force:
             await reset(member)
             return
@@ -108,7 +107,7 @@ async def _leave_managers(member: Member, seconds: float, *, force: bool) -> Non
     except UnavailableError:
         # A manager ends as soon as it learns of its removal, which may be before it has
         # answered.
-        manager = member.status.manager
+        manager = member.manager
         removed = manager.removed if manager and not force else None
         if removed is None or not await removed.until(lambda: removed.value, EXIT_TIMEOUT):
             raise
@@ -119,7 +118,7 @@ async def withdraw(member: Member) -> None:
 
     The node stays a member: the next start continues like the one after a reboot.
     """
-    async with member.status.changing:
+    async with member.changing:
         if member.running is not None:
             await member.running.leave()
         else:
@@ -153,9 +152,7 @@ async def _remove_everything(member: Member) -> None:
     await member.stop()
     await _remove_stopped_dataplane(member)
     await member.release_host()
-    member.status.membership = Membership()
-    member.run_dir.publish_role(is_manager=False)
-    member.status.changes.notify()
+    member.status.set_left()
     await on_disk(RuntimeFiles(member.settings.run_dir).remove)
     await member.state_dir.wipe()
     await asyncio.to_thread(member.run_dir.wipe)

@@ -17,7 +17,7 @@ from agent.keeper.protocol import GUARD, PORT
 from agent.lifecycle.supervision import cancel, supervise
 from agent.member import backup
 from agent.member.certificate import is_manager
-from agent.member.manager import stop_orphan
+from agent.member.manager import ManagerProcess, stop_orphan
 from agent.member.manager_client import ClusterStatus
 from agent.member.parts import MEMBER_PARTS, MemberParts
 from agent.member.role import ManagerRole
@@ -46,6 +46,11 @@ class Member:
 
     Attributes:
         status: the node's state and problems.
+        running: the session, networks and gossip. None outside a cluster, and between a failure and
+            the next attempt.
+        changing: held during init, join, leave, and a change of role or addresses.
+        min_timeout: the minimum timeout for each step of entering a swarm during a migration, in
+            seconds.
         waits: lets requests wait for a state.
         role: runs the manager process on a manager.
         engine: the host's container engine.
@@ -73,6 +78,9 @@ class Member:
         self._esp_socket = esp_socket
         self._companions: Sequence[Companion] = ()
         self._running_task: asyncio.Task[None] | None = None
+        self.running: RunningMember | None = None
+        self.changing = asyncio.Lock()
+        self.min_timeout = 0.0
         self.group = asyncio.TaskGroup()
         self.ready = asyncio.Event()
         self.check_addresses = asyncio.Event()
@@ -80,11 +88,12 @@ class Member:
         self.run_dir = RunDirectory(settings.run_dir)
         self._briefer = KeeperBriefer(settings, keeper, parts.order_listener)
         self.engine = parts.engine(settings.engine)
-        self.status = MemberStatus(self.engine, self.run_dir)
+        self.status = MemberStatus(self, self.engine, self.run_dir)
         self.waits = MemberWaits(self.status, self.run_dir)
         self.role = ManagerRole(
             settings,
             self.status,
+            changing=self.changing,
             waits=self.waits,
             state_dir=self.state_dir,
             group=self.group,
@@ -99,9 +108,13 @@ class Member:
         return self.status.info
 
     @property
-    def running(self) -> RunningMember | None:
-        """The session, networks and gossip, or None while they do not run."""
-        return self.status.running
+    def manager(self) -> ManagerProcess | None:
+        """This node's manager process, or None on a worker."""
+        return self.role.manager
+
+    @property
+    def is_changing(self) -> bool:
+        return self.changing.locked()
 
     async def run(
         self, follow_host: Callable[[Member], Awaitable[None]], *companions: Companion
@@ -131,19 +144,18 @@ class Member:
                 self.role.start_manager()  # the other managers may need its vote
             else:
                 await stop_orphan(self.settings.run_dir)
-            if self.status.manager is not None:
-                await self.status.manager.lock_checked()
+            if self.manager is not None:
+                await self.manager.lock_checked()
             self.ready.set()
             await follow_host(self)
 
     async def _load_state(self) -> None:
-        self.status.migration = await self.state_dir.load_migration()
+        self.status.set_migration(await self.state_dir.load_migration())
         await self.state_dir.load_learned()
         try:
-            self.status.info = await self.state_dir.load()
+            self.status.set_info(await self.state_dir.load())
         except HostError as error:
-            self.status.info = None  # This withdraws the role that the last run published.
-            self.status.membership.damage = (
+            self.status.set_damaged(
                 f"{error}. To rebuild it, run 'swarm node set-address' with the address options "
                 "that this node joined with, if any; or run 'swarm leave --force' and join again"
             )
@@ -189,8 +201,8 @@ class Member:
     async def set_migration(self, notice: str, min_timeout: float = 0.0) -> None:
         """Record that a migration is in progress, or that it has ended if ``notice`` is empty."""
         await self.state_dir.save_migration(notice)
-        self.status.migration = notice
-        self.status.min_timeout = min_timeout
+        self.status.set_migration(notice)
+        self.min_timeout = min_timeout
 
     async def announce_restart(self) -> None:
         """Ask the managers to leave this node's tasks in place while the daemon is stopped."""
@@ -208,12 +220,7 @@ class Member:
         def failed(error: SwarmError) -> None:
             if accepted is not None and not accepted.done():
                 accepted.set_exception(error)
-            # An attempt that began before an unlock was complete has failed for lack of the key.
-            if (
-                not self.status.membership.is_unlocking
-                and not self.status.membership.retry.is_set()
-            ):
-                self.status.membership.failure = str(error)
+            self.status.membership.run_failed(str(error))
             self.status.changes.notify()
 
         backoff = Backoff(RETRY_BASE, RETRY_MAX)
@@ -230,7 +237,7 @@ class Member:
         """
         self.check_addresses.set()
         if self.running is not None:
-            self.status.membership.credentials = self.running.credentials
+            self.status.membership.keep_credentials(self.running.credentials)
         task = self._running_task
         self._running_task = None
         await cancel(task)
@@ -244,14 +251,13 @@ class Member:
         load = self._parts.load_credentials
         membership = self.status.membership
         credentials = membership.credentials or await load(self.settings, membership.unlock_key)
-        membership.unlock_key = b""
-        membership.credentials = None
+        membership.forget_secrets()
         assert self.info is not None  # noqa: S101  # this task runs only in a cluster
         if is_manager(credentials) is not self.info.manager:
             await self.role.install(
                 credentials
             )  # complete a change of role that a crash interrupted
-        running = self.status.running = RunningMember(
+        running = self.running = RunningMember(
             self.settings,
             self.info,
             credentials,
@@ -268,13 +274,13 @@ class Member:
             briefer=self._briefer,
             parts=self._parts,
         )
-        self.status.membership.failure = ""
+        self.status.membership.run_started()
         self.status.changes.notify()
         try:
             await running.run(*self._companions)
         finally:
-            membership.earlier_sessions += running.sessions
-            self.status.running = None
+            membership.run_ended(running.sessions)
+            self.running = None
 
     async def stop_running(self) -> None:
         """Stop the session, networks and gossip."""

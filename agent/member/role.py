@@ -40,8 +40,12 @@ class ManagerRole:
     """Starts, unlocks and stops this node's manager, and follows promotions and demotions.
 
     Args:
+        changing: the member's lock, which a change of role holds.
         group: owns the asyncio task that watches the process.
         process: creates the manager's supervisor.
+
+    Attributes:
+        manager: this node's manager process, or None on a worker.
     """
 
     def __init__(
@@ -49,6 +53,7 @@ class ManagerRole:
         settings: Options,
         status: MemberStatus,
         *,
+        changing: asyncio.Lock,
         waits: MemberWaits,
         state_dir: StateDirectory,
         group: asyncio.TaskGroup,
@@ -56,14 +61,16 @@ class ManagerRole:
     ) -> None:
         self._settings = settings
         self._status = status
+        self._changing = changing
         self._waits = waits
         self._state_dir = state_dir
         self._group = group
         self._process = process
+        self.manager: ManagerProcess | None = None
         self._manager_task: asyncio.Task[None] | None = None
 
     def start_manager(self, unlock_key: bytes = b"") -> ManagerProcess:
-        manager = self._status.manager = self._process(
+        manager = self.manager = self._process(
             state_dir=self._settings.state_dir,
             run_dir=self._settings.run_dir,
             log_level=self._settings.log_level,
@@ -76,31 +83,27 @@ class ManagerRole:
 
     async def stop_manager(self) -> None:
         await cancel(self._manager_task)
-        self._manager_task = self._status.manager = None
+        self._manager_task = self.manager = None
 
     async def unlock(self, key: str) -> None:
         """Start a locked manager with its unlock key (``SWMKEY-1-...``)."""
         info = self._status.require_member()
         await self._waits.for_manager()
-        manager = self._status.manager
+        manager = self.manager
         if manager is not None and manager.is_starting:
             raise UnavailableError("the manager is still starting: try again in a moment")
         if manager is None or not manager.locked:
             raise PreconditionError(NOT_LOCKED)
         unlock_key = parse_unlock_key(key)
         manager.unlock(format_unlock_key(unlock_key))
-        self._status.membership.failure = ""  # The credentials were locked too.
-        self._status.membership.is_unlocking = True
         try:
-            await manager.ready(MANAGER_TIMEOUT)
+            with self._status.membership.unlocking():
+                await manager.ready(MANAGER_TIMEOUT)
         except HostError as error:
             if manager.locked:
                 raise PreconditionError(WRONG_UNLOCK_KEY) from error
             raise
-        finally:
-            self._status.membership.is_unlocking = False
-        self._status.membership.unlock_key = unlock_key
-        self._status.membership.retry.set()
+        self._status.membership.retry_unlocked(unlock_key)
         self._waits.expect_session()
         log.info("member.unlocked", node=info.node_id)
         await self._waits.until_active(UNLOCK_TIMEOUT)
@@ -117,7 +120,7 @@ class ManagerRole:
             if not manager:  # On a manager, the manager process saves them.
                 await self._state_dir.save_credentials(credentials)
             return
-        async with self._status.changing:
+        async with self._changing:
             info = dataclasses.replace(info, manager=manager)
             if manager:
                 await self._configure_join(info.addresses)
@@ -125,7 +128,7 @@ class ManagerRole:
                 await self.stop_manager()  # it owns the certificate files while it runs
             await self._state_dir.save_credentials(credentials)
             await self._state_dir.save(info)
-            self._status.info = info
+            self._status.set_info(info)
             if manager:
                 self.start_manager()
             else:
@@ -153,7 +156,7 @@ class ManagerRole:
             await manager.run()
             while True:
                 await asyncio.sleep(REJOIN_PAUSE)
-                async with self._status.changing:
+                async with self._changing:
                     info, running = self._status.info, self._status.running
                     if info and running and running.should_manage:
                         credentials = running.credentials

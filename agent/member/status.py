@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from enum import Enum
-from typing import Final
+from typing import Final, Protocol
 
 from agent.engines.host import HostEngine
 from agent.member.manager import ManagerProcess
@@ -40,43 +39,101 @@ class Lifecycle(Enum):
     LOCKED = "locked"
 
 
+class Activity(Protocol):
+    """What a member is running and doing. :class:`agent.member.member.Member` implements it."""
+
+    @property
+    def running(self) -> RunningMember | None:
+        """The session, networks and gossip, or None while they do not run."""
+
+    @property
+    def manager(self) -> ManagerProcess | None:
+        """This node's manager process, or None on a worker."""
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether an init, a join, a leave, or a change of role or addresses is in progress."""
+
+
 class MemberStatus:
-    """The state that the parts of a member share. It implements :class:`agent.status.NodeStatus`.
+    """The node's state and problems. It implements :class:`agent.status.NodeStatus`.
+
+    It derives them from the member's activity, which it only reads, and from the facts that its
+    ``set_*`` methods record.
 
     Attributes:
-        membership: the state that ends when the node leaves its cluster.
-        manager: this node's manager process, or None on a worker.
-        running: the session, networks and gossip. None outside a cluster, and between a failure and
-            the next attempt.
-        migration: the notice to show while ``swarm migrate`` is unfinished, or empty.
-        min_timeout: the minimum timeout for each step of entering a swarm during a migration, in
-            seconds.
-        crash_problem: an error message if the daemon is in a crash loop.
-        changing: held during init, join, leave, and a change of role or addresses.
         changes: notified when the membership or its running components change.
     """
 
-    def __init__(self, engine: HostEngine, run_dir: RunDirectory) -> None:
+    def __init__(self, activity: Activity, engine: HostEngine, run_dir: RunDirectory) -> None:
+        self._activity = activity
         self._engine = engine
         self._run_dir = run_dir
-        self.membership = Membership()
-        self.manager: ManagerProcess | None = None
-        self.running: RunningMember | None = None
-        self.migration = ""
-        self.min_timeout = 0.0
-        self.crash_problem = ""
-        self.changing = asyncio.Lock()
+        self._membership = Membership()
+        self._migration = ""
+        self._crash_problem = ""
         self.changes = Changes()
+
+    # -- recording facts -----------------------------------------------------------------------
+
+    def set_info(self, info: MemberInfo | None) -> None:
+        """Record the node's identity, role and addresses, and publish its role."""
+        self._membership.info = info
+        self._run_dir.publish_role(is_manager=info is not None and info.manager)
+
+    def set_damaged(self, reason: str) -> None:
+        """Record that the stored membership is unreadable, and withdraw the published role."""
+        self.set_info(None)
+        self._membership.damage = reason
+
+    def set_moved(self, info: MemberInfo) -> None:
+        """Record that the node has saved new addresses, which repairs a damaged membership."""
+        self.set_info(info)
+        self._membership.damage = ""
+        self._membership.address_problem = ""
+
+    def set_left(self) -> None:
+        """Forget the membership, so that the next cluster inherits nothing from it."""
+        self._membership = Membership()
+        self._run_dir.publish_role(is_manager=False)
+        self.changes.notify()
+
+    def set_address_problem(self, problem: str) -> None:
+        """Record that the host has lost one of the node's addresses. An empty string clears it."""
+        self._membership.address_problem = problem
+
+    def set_crash_problem(self, problem: str) -> None:
+        """Record that the daemon is in a crash loop. An empty string clears it."""
+        self._crash_problem = problem
+
+    def set_migration(self, notice: str) -> None:
+        """Record that ``swarm migrate`` is unfinished. An empty string clears it."""
+        self._migration = notice
+
+    # -- reading them --------------------------------------------------------------------------
+
+    @property
+    def membership(self) -> Membership:
+        """The state that ends when the node leaves its cluster."""
+        return self._membership
 
     @property
     def info(self) -> MemberInfo | None:
         """The node's identity, role and addresses, or None outside a cluster."""
         return self.membership.info
 
-    @info.setter
-    def info(self, info: MemberInfo | None) -> None:
-        self.membership.info = info
-        self._run_dir.publish_role(is_manager=info is not None and info.manager)
+    @property
+    def migration(self) -> str:
+        """The notice to show while ``swarm migrate`` is unfinished, or an empty string."""
+        return self._migration
+
+    @property
+    def running(self) -> RunningMember | None:
+        return self._activity.running
+
+    @property
+    def manager(self) -> ManagerProcess | None:
+        return self._activity.manager
 
     @property
     def lifecycle(self) -> Lifecycle:
@@ -85,7 +142,7 @@ class MemberStatus:
         if self.membership.damage:
             return Lifecycle.ERROR
         if self.info is None:
-            return Lifecycle.PENDING if self.changing.locked() else Lifecycle.INACTIVE
+            return Lifecycle.PENDING if self._activity.is_changing else Lifecycle.INACTIVE
         if self.running is None:
             return Lifecycle.ERROR if self.membership.failure else Lifecycle.PENDING
         if self.running.failure:
@@ -124,7 +181,7 @@ class MemberStatus:
 
     @property
     def host_problem(self) -> str:
-        return self.membership.address_problem or self.crash_problem
+        return self.membership.address_problem or self._crash_problem
 
     @property
     def manager_problem(self) -> str:

@@ -34,7 +34,7 @@ class MemberWaits:
     def expect_session(self) -> None:
         """Begin the period in which :meth:`for_start` waits."""
         now = asyncio.get_running_loop().time()
-        self._status.membership.start_deadline = now + FIRST_SESSION_TIMEOUT
+        self._status.membership.expect_session(now + FIRST_SESSION_TIMEOUT)
 
     async def for_start(self) -> None:
         """Wait for the first session if the node was just restarted, unlocked or recovered."""

@@ -286,7 +286,7 @@ async def test_only_dockers_state_stays_active_without_a_session(tmp_path):
             Lifecycle.ACTIVE,
         )
         await departure.reset(member)
-        member.status.info = INFO
+        member.status.set_info(INFO)
         assert member.status.local_node_state is Lifecycle.PENDING
 
 
