@@ -330,7 +330,7 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
     packets: dict[tuple[str, ...], float] = {}
     octets: dict[tuple[str, ...], float] = {}
     dropped: dict[tuple[str, ...], float] = {}
-    for network in [local.id for local in networks.local.in_use()]:
+    for network in [local.id for local in networks.in_use()]:
         try:
             traffic = await dataplane.counters(network)
         except NotFoundError:

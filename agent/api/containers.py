@@ -115,7 +115,7 @@ class Containers:
         """Detach a container or a named external namespace from a network."""
         container_id = self._container_id(reference)
         networks = self._member.networks()
-        network_id = networks.local.find(network).network.id
+        network_id = networks.find(network).network.id
         for attachment in networks.attachments(container_id):
             if attachment.network_id == network_id:
                 await networks.detacher.detach(attachment.endpoint_id)
@@ -152,7 +152,7 @@ class Containers:
             match = lookup("endpoint", reference, foreign, lambda entry: (entry.endpoint_id, ""))
             selected = [match] if match else []
         if network:
-            network_id = networks.local.find(network).id
+            network_id = networks.find(network).id
             selected = [entry for entry in selected if entry.network_id == network_id]
         if not selected:
             raise NotFoundError(f"no such attached namespace: {reference}")

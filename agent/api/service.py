@@ -345,12 +345,12 @@ class LocalService:
         if running is None or running.networks is None or running.dataplane is None:
             return response
         response.attachable.extend(map(codec.encode, self._member.plugins.attachable))
-        for network in running.networks.local.in_use():
+        for network in running.networks.in_use():
             if request.without_statistics:
                 response.networks.add(network=codec.encode(network.network))
                 continue
             mtu = await running.dataplane.default_mtu(network.overlay)
-            traffic = await running.networks.local.counters(network.id)
+            traffic = await running.networks.counters(network.id)
             response.networks.append(convert.network(network, mtu, traffic))
         return response
 
@@ -366,9 +366,9 @@ class LocalService:
                 raise
             return response
         if request.network:
-            selected = [networks.local.find(request.network)]
+            selected = [networks.find(request.network)]
         else:
-            selected = networks.local.in_use()
+            selected = networks.in_use()
         for network in selected:
             for attachment in network.attachments.values():
                 response.local.append(self._endpoint(attachment))
@@ -376,7 +376,7 @@ class LocalService:
             if request.network:
                 response.virtual_ips.update(convert.virtual_ips(network))
                 response.routes.extend(convert.held_routes(network))
-                counters = await networks.local.counters(network.id)
+                counters = await networks.counters(network.id)
                 response.multicast_dropped = counters.multicast_dropped + counters.macs_dropped
         return response
 
@@ -406,4 +406,4 @@ class LocalService:
         networks = self._member.status.current_networks
         if networks is None:
             return {}
-        return {network.id: network.name for network in networks.local.in_use()}
+        return {network.id: network.name for network in networks.in_use()}

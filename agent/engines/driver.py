@@ -418,7 +418,7 @@ class Driver:
         # With DstName, Docker 29.8 would also apply a name that is taken or reserved.
         names = {"SrcName": interface, "DstPrefix": name_prefix(pending.interface, endpoint_id)}
         # On a bridged network, the command may begin by rearranging the interface.
-        is_bridged = networks.local.by_id[attachment.network_id].overlay.l2
+        is_bridged = networks.network_of(attachment).overlay.l2
         sets_mac = changes_mac and pending.final_mac
         if pending.interface or is_bridged or sets_mac or wanted.is_overflow:
             seconds = GATEWAY_SECONDS if wanted.is_overflow else RENAME_SECONDS
@@ -436,7 +436,7 @@ class Driver:
         assigned = task.assigned if task else networks.reservations[pending.id].networks[0]
         if assigned.network.spec.internal or networks.expected.has_outbound(wanted.container_id):
             return wanted
-        others = networks.local.external_endpoints(Path(wanted.netns).name)
+        others = networks.external_endpoints(Path(wanted.netns).name)
         if not await self._bridge.overflows(wanted.endpoint_id, wanted.netns, options, others):
             return wanted
         upstreams = wanted.upstreams
@@ -469,7 +469,7 @@ class Driver:
         networks = self._gate.current
         if networks is None:
             return
-        for attachment in networks.local.index.select([endpoint_id]):
+        if attachment := networks.attachment(endpoint_id):
             ip = attachment.ips[0]
             if ip.version == 4:
                 containers = self.root / (await self._data_root()).lstrip("/") / "containers"
@@ -486,7 +486,7 @@ class Driver:
 
         All endpoints of a container share its ID, so none is identified before the others.
         """
-        for sibling in pending.networks.local.index.by_sandbox[Path(netns).name]:
+        for sibling in pending.networks.sandbox_attachments(Path(netns).name):
             if sibling.owner is not NetnsOwner.DOCKER or sibling.netns != netns:
                 continue
             if sibling.labels is None:
@@ -609,7 +609,7 @@ class Driver:
         endpoint_id = attachment.endpoint_id
         backoff = Backoff(1, MAX_SETUP_PAUSE)
         reason = None
-        while (networks := self._gate.current) and networks.local.attachment(endpoint_id):
+        while (networks := self._gate.current) and networks.attachment(endpoint_id):
             try:
                 await networks.editor.change(endpoint_id, waiting=False, interface=interface)
                 if reason is not None:  # The change may have failed only in its update of DNS.

@@ -141,7 +141,7 @@ class Plugins:
 
         def known() -> Iterator[Network]:
             yield from self._attachable.value or ()
-            yield from (local.network for local in networks.local.in_use())
+            yield from (local.network for local in networks.in_use())
             yield from (assigned.network for task in session.tasks() for assigned in task.networks)
 
         self._cni = self._create_cni(self._run_dir, self._attachable, self.subnets)

@@ -82,7 +82,7 @@ class RefusedConnections:
 
     def _is_unfinished(self, endpoint_id: str) -> bool:
         networks = self._gate.current
-        attachment = networks.local.attachment(endpoint_id) if networks else None
+        attachment = networks.attachment(endpoint_id) if networks else None
         return attachment is not None and attachment.waiting and attachment.service is None
 
     async def run(self) -> None:

@@ -91,7 +91,7 @@ class StandaloneContainers:
                 raise
             networks = await self._gate.require()
             for endpoint_id in container.aliases:
-                attachment = networks.local.attachment(endpoint_id)
+                attachment = networks.attachment(endpoint_id)
                 if attachment is None or attachment.service is not None:
                     continue
                 try:

@@ -595,9 +595,9 @@ class RunningMember:
 
         group.create_task(record_flows())
         group.create_task(service.run(self._networks.waiting_for))
-        await networks.local.restored.wait()
+        await networks.until_restored()
         self._service = service
-        networks.local.exchange.nodes_removed(self.session.removed)
+        networks.nodes_removed(self.session.removed)
         if self._node is not None:
             service.events.node_changed(self._node)
         if self.session.has_all_tasks:
@@ -697,7 +697,7 @@ class RunningMember:
             case KeysChanged():
                 self._save_session()
             case NodesRemoved() if self.networks is not None:
-                self.networks.local.exchange.nodes_removed(event.addresses)
+                self.networks.nodes_removed(event.addresses)
             case ManagersChanged():
                 self._state_dir.learn_managers(event.peers)
             case RootOffered():

@@ -159,7 +159,7 @@ class NetworkService:
 
     async def _follow_name_servers(self) -> None:
         """Propagate changes to the host's name servers (by DHCP or a VPN) to containers."""
-        await self.networks.local.restored.wait()
+        await self.networks.until_restored()
         while True:
             await next_poll(RESOLV_CONF_POLL)
             if await self._host_servers.read_own():

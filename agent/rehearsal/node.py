@@ -136,7 +136,7 @@ async def _agent(
             cancel, group.create_task(service.run(waiting_for=lambda _: None))
         )
         networks = service.networks
-        await networks.local.restored.wait()
+        await networks.until_restored()
         service.events.node_changed(workload.node)
         await networks.local.policy.received(workload.policies)
         networks.clients.received(workload.ports)

@@ -68,7 +68,7 @@ def member_with(gossip: Gossip | None) -> Any:
         ),
         gossip=gossip,
         dataplane=dataplane,
-        networks=SimpleNamespace(local=SimpleNamespace(in_use=tuple)),
+        networks=SimpleNamespace(in_use=tuple),
     )
     here = Lifecycle.INACTIVE if gossip is None else Lifecycle.ACTIVE
     return SimpleNamespace(
