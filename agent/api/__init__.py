@@ -20,6 +20,6 @@ Start reading at ``service``.
    ``StartContainer``. ``LocalService`` in ``service`` converts the messages.
 2. ``Containers.create`` creates the container with an empty network namespace. ``Containers.start``
    attaches it to its networks, and then starts the command.
-3. ``Connector._attach`` asks a manager for an address and connects the container, in the steps that
+3. ``Connector.attach`` asks a manager for an address and connects the container, in the steps that
    :mod:`agent.networks` lists.
 """

@@ -1,18 +1,28 @@
 """The networks that containers on this node are attached to.
 
 ``service`` builds and runs the components, and ``events`` handles updates from the managers.
-``networks`` holds the components that the rest of the agent calls. Start reading in ``connector``.
-Each step of an attach is one call in ``Connector._attach`` or ``Connector._connect``:
+``networks`` holds the components and queries that the rest of the agent calls. Start reading at
+``Connector.attach_reserved`` in ``connector``, which is the path of ``docker run``.
 
-1. ``allocation``: a manager allocates the addresses (``AttachNetwork``) and sends them in a task.
-   Meanwhile the container's DNS server starts (``container_dns``).
+An attach first needs addresses. Where they come from depends on the container:
+
+- ``docker run``: dockerd asks for them before it connects the container. ``Reservations.obtain``
+  holds them meanwhile, and the driver then calls ``Connector.attach_reserved``.
+- A service's task: they came with the task, and ``Connector.attach_task`` uses them.
+- A standalone container of Podman, or ``swarm process run``: ``Connector.attach`` requests them,
+  and starts the container's DNS server (``container_dns``) meanwhile.
+
+From step 2 on, all three run ``Connector._connect``:
+
+1. ``allocation``: a manager allocates the addresses and sends them in a task. For a standalone
+   container, the node requests that with ``AttachNetwork``.
 2. ``local``: for a network's first endpoint on this node, the data plane creates the network,
    and the node joins it in gossip.
 3. ``attachment`` builds the endpoint's record, and ``store`` saves it in ``files``.
 4. :mod:`agent.policy` installs the container's rules, if the network has a policy. Then
    the endpoint's location is announced, so that other nodes can send packets to it.
 5. The data plane connects the container (:mod:`agent.dataplane`), and its ports are published.
-6. Its names are announced.
+6. Its DNS server is started or updated, and its names are announced.
 
 ``detacher`` first withdraws an endpoint, and then does the rest in reverse. A network is removed
 from the node with its last endpoint. While an endpoint exists, ``editor`` changes its names and its
