@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.process.footprint import prepare
+from swarm.process.name import set_process_name
 
 if __name__ == "__main__":
     prepare()  # This shortens the imports below, for which queries wait after a crash.
@@ -126,8 +127,7 @@ async def _load_servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[He
 
 
 def main(arguments: list[str]) -> None:
-    with contextlib.suppress(OSError):  # /proc may be read-only.
-        Path("/proc/self/comm").write_text(KEEPER_NAME)
+    set_process_name(KEEPER_NAME)
     write_in_background()
     configure()
     run_dir, daemon, parked, control = arguments

@@ -5,8 +5,10 @@ from argparse import ArgumentParser
 from pathlib import Path
 
 from swarm.process.footprint import imported, prepare
+from swarm.process.name import set_process_name
 
 if __name__ == "__main__":
+    set_process_name("swarm-manager")
     prepare()
     from manager.process.front import Front
     from swarm.process.log import LEVELS, configure

@@ -27,6 +27,7 @@ from swarm.identity.certs import Credentials
 from swarm.net.listener import TlsListener, bind
 from swarm.net.tls import server_context
 from swarm.process import stderr
+from swarm.process.name import set_process_name
 
 MAX_COMMAND: Final = 128 * 1024
 """Maximum size of a command to the front process, in bytes. Certificates take a few KiB."""
@@ -182,8 +183,7 @@ def _run(control: socket.socket) -> None:
         # The manager still needs the port while it transfers its leadership.
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, signal.SIG_IGN)
-        with contextlib.suppress(OSError):
-            Path("/proc/self/comm").write_text("swarm-front")
+        set_process_name("swarm-front")
         control.setblocking(False)
         stderr.write_in_background()
         uvloop.run(_serve_commands(control))
