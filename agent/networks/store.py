@@ -36,7 +36,10 @@ class EndpointStore:
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def save(self, attachment: Attachment) -> None:
-        """Save a new or changed endpoint. What is announced follows, even if the write fails."""
+        """Record a new or changed endpoint in memory, and then in its file.
+
+        Its gossip announcements are derived from memory, so they change even if the write fails.
+        """
         self._local.by_id[attachment.network_id].put(attachment)
         self.changes.notify()
         self._local.files.save_attachment(attachment)

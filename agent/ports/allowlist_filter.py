@@ -54,7 +54,9 @@ An empty tuple means all addresses, and None means none.
 
 
 class ClientFilter:
-    """Keeps the host's nftables allowlists in sync with the managers' published ports.
+    """Restricts which client addresses can reach the published ports on this host.
+
+    The managers send each port's allowlist, and this class keeps the nftables rules up to date.
 
     Attributes:
         update_mesh: updates the routing mesh, which then yields ports to tasks in host mode.

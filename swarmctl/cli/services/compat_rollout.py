@@ -124,9 +124,10 @@ class _Guess:
         desired = int(self._service["ServiceStatus"]["DesiredTasks"])
         if not self._is_global:
             return desired
-        # The managers count neither a slot that waits for a restart nor one on a node that is down.
-        unwanted = {SlotPhase.RETRYING, SlotPhase.GIVEN_UP}
-        return desired + sum(slot.phase in unwanted for slot in slots)
+        # For a global service, DesiredTasks omits the slots that wait for a restart or have been
+        # given up, so add them. Slots on nodes that are down are omitted too, and stay uncounted.
+        uncounted = {SlotPhase.RETRYING, SlotPhase.GIVEN_UP}
+        return desired + sum(slot.phase in uncounted for slot in slots)
 
     def _judge_job(self, report: RolloutReport) -> RolloutReport:
         job = self._job

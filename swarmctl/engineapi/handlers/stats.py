@@ -45,7 +45,7 @@ _COLUMNS: Final = {
 """The position of each of Docker's counters in a line of ``/proc/net/dev``."""
 
 _NEVER: Final = "0001-"
-"""The beginning of the time of a sample whose container is not running."""
+"""Prefix of Go's zero time, which is a sample's timestamp if its container is not running."""
 
 
 async def stats(call: Call) -> Response | StreamResponse:
