@@ -85,6 +85,7 @@ class LocalNetwork:
         self._index = index
         self._exposures: dict[str, Exposure] = {}
         self._withdrawn: set[str] = set()
+        self._restored_names: dict[IPAddress, list[str]] = {}  # the keys in the cache, by address
 
     @property
     def id(self) -> str:
@@ -196,6 +197,9 @@ class LocalNetwork:
 
     def put(self, attachment: Attachment) -> None:
         """Add or replace an endpoint. A new one is not announced before :meth:`expose`."""
+        if attachment.endpoint_id not in self.attachments:
+            for ip in attachment.ips:
+                self._drop_restored_names(ip)
         self.attachments[attachment.endpoint_id] = attachment
         self._index.put(attachment)
         self.endpoints.put_local(attachment.ips, member_of(attachment))
@@ -268,6 +272,8 @@ class LocalNetwork:
         self.cache.load()
         for (table, key), entry in self.cache.entries.items():
             self._apply(table, key, entry.value)
+            if table == ENDPOINT_TABLE and (row := self.endpoints.rows.get(key)):
+                self._restored_names.setdefault(row.ip, []).append(key)
             if (table, key) in self.cache.silent:
                 self.endpoints.mark_silent(key, restarting=self.cache.silent[table, key])
             elif table == PEER_TABLE:
@@ -281,6 +287,17 @@ class LocalNetwork:
         if table != OWN_CLAIMS:
             self.cache.put(table, key, CachedEntry(value, owner))
             self._apply(table, key, value)
+            if table == ENDPOINT_TABLE and self._restored_names and key in self.endpoints.rows:
+                self._drop_restored_names(self.endpoints.rows[key].ip)
+
+    def _drop_restored_names(self, ip: IPAddress) -> None:
+        """Drop the unconfirmed names for an address that a container has now.
+
+        They would lead to the wrong container. If they still hold, gossip brings them again.
+        """
+        for key in self._restored_names.pop(ip, ()):
+            if (ENDPOINT_TABLE, key) in self.cache.unconfirmed:
+                self.remove_entry(ENDPOINT_TABLE, key)
 
     def remove_entry(self, table: str, key: str) -> None:
         self.cache.remove(table, key)

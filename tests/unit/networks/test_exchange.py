@@ -53,6 +53,24 @@ async def test_remote_endpoints_and_names_are_applied(world: SampleNode) -> None
         assert world.names.lookup([network().id], "db", "A")
 
 
+@pytest.mark.parametrize("is_local", [False, True])
+async def test_a_restored_name_never_leads_to_another_container(world, is_local):
+    async with world.start() as networks:
+        await networks.connector.attach(request())
+        for name, host in ("removed", 3), ("other", 9):
+            networks.local.exchange.entry_changed(peer_change(name, f"10.0.1.{host}/24"))
+            networks.local.exchange.entry_changed(name_change(name, name, f"10.0.1.{host}"))
+    fresh = world.restarted()
+    async with fresh.start() as networks:
+        assert fresh.names.lookup([network().id], "removed", "A")
+        if is_local:
+            await networks.connector.attach(request(container_id="2" * 64))
+        else:
+            networks.local.exchange.entry_changed(name_change("new", "new", "10.0.1.3"))
+        assert not fresh.names.lookup([network().id], "removed", "A")
+        assert fresh.names.lookup([network().id], "other", "A")
+
+
 async def test_many_remote_endpoints_are_updated_in_one_batch(world: SampleNode) -> None:
     async with world.start() as networks:
         await networks.connector.attach(request())
