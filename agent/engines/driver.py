@@ -77,6 +77,9 @@ RESERVATION_SECONDS: Final = 60.0
 An engine that crashes between the two calls never releases the address.
 """
 
+RESUME_SECONDS: Final = 5.0
+"""How long the restart of a task's container waits for a new daemon to resume that task."""
+
 RENAME_SECONDS: Final = 5.0
 """Timeout for synchronizing a change of interface name or MAC address with dockerd, in seconds."""
 
@@ -295,7 +298,7 @@ class Driver:
             reservation_id, addresses = await networks.reservations.replace(
                 pending.id, network_id, both
             )
-        elif (task := _unconnected_task(networks, network_id, wanted)) is not None:
+        elif (task := await _unconnected_task(networks, network_id, wanted)) is not None:
             reservation_id, addresses = "", task.addresses
         else:
             fixed = (wanted,) if wanted else ()
@@ -652,9 +655,15 @@ def _final_mac(options: Mapping[str, Any], from_docker: str) -> str:
     return bytes.fromhex(digits).hex(":")
 
 
-def _unconnected_task(networks: Networks, network_id: str, ip: str) -> TaskEndpoint | None:
+async def _unconnected_task(networks: Networks, network_id: str, ip: str) -> TaskEndpoint | None:
     """Return the endpoint of a task with this address, unless its container is using it."""
-    task = networks.expected.with_address(network_id, ip) if ip else None
+    if not ip:
+        return None
+    expected = partial(networks.expected.with_address, network_id, ip)
+    reservations = networks.reservations
+    if expected() is None and await reservations.is_of_running_task(network_id, ip, RESUME_SECONDS):
+        await networks.expected.changes.until(expected, RESUME_SECONDS)
+    task = expected()
     if task is None:
         return None
     for attachment in networks.attachments(task.request.container_id):

@@ -105,6 +105,19 @@ class Allocations:
                 f"within {ATTACH_TIMEOUT:.0f} s"
             ) from error
 
+    async def is_of_running_task(self, network_id: str, ip: str, seconds: float) -> bool:
+        """Return whether a service task on this node has an address. Wait a while to know them."""
+        session = self._session
+        await session.changes.until(lambda: session.has_all_tasks, seconds)
+        return any(
+            address.partition("/")[0] == ip
+            for task in session.tasks()
+            if task.spec.attachment is None and task.status.state is TaskState.RUNNING
+            for assigned in task.networks
+            if assigned.network.id == network_id
+            for address in assigned.addresses
+        )
+
     def _blame_availability(self, error: Exception) -> None:
         """Raise UnavailableError unless the node is active, so that the container is retried."""
         if self.availability is not NodeAvailability.ACTIVE:

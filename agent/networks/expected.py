@@ -8,12 +8,14 @@ managers refuse on networks that are not attachable.
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
 from agent.networks.allocation import allocated_addresses
 from agent.networks.attachment import AttachRequest
+from agent.watched import Changes
 from swarm.model import NetworkAttachment
 
 INGRESS_INTERFACE: Final = "ingress0"
@@ -57,19 +59,23 @@ class ExpectedEndpoints:
 
     def __init__(self) -> None:
         self._containers: dict[str, Sequence[TaskEndpoint]] = {}
+        self._blocks: Counter[str] = Counter()
         self._by_address: dict[tuple[str, str], list[TaskEndpoint]] = {}
+        self.changes = Changes()
 
     @contextlib.contextmanager
     def expecting(self, container_id: str, endpoints: Sequence[TaskEndpoint]) -> Iterator[None]:
-        """Let a container claim its endpoints until the block ends."""
+        """Let a container claim its endpoints until the last of these blocks ends."""
         claims = [
             ((endpoint.assigned.network.id, address.partition("/")[0]), endpoint)
             for endpoint in endpoints
             for address in endpoint.addresses
         ]
         self._containers[container_id] = endpoints
+        self._blocks[container_id] += 1
         for key, endpoint in claims:
             self._by_address.setdefault(key, []).append(endpoint)
+        self.changes.notify()
         try:
             yield
         finally:
@@ -77,7 +83,9 @@ class ExpectedEndpoints:
                 self._by_address[key].remove(endpoint)
                 if not self._by_address[key]:
                     del self._by_address[key]
-            del self._containers[container_id]
+            self._blocks[container_id] -= 1
+            if not self._blocks[container_id]:
+                del self._containers[container_id], self._blocks[container_id]
 
     def of_container(self, container_id: str) -> Sequence[TaskEndpoint]:
         return self._containers.get(container_id, ())

@@ -57,6 +57,9 @@ class Reservations:
         self._tasks[task.id] = task
         return task.id, allocated_addresses(task.networks[0])
 
+    async def is_of_running_task(self, network_id: str, ip: str, seconds: float) -> bool:
+        return await self._allocations.is_of_running_task(network_id, ip, seconds)
+
     async def check(self, network: str, addresses: tuple[str, ...]) -> None:
         """Raise the error, if any, with which the managers refuse a container on a network."""
         await self._allocations.wait_released(RELEASE_SECONDS)

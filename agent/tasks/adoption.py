@@ -9,6 +9,7 @@ the task's anonymous volumes.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -16,7 +17,7 @@ from typing import Any, Final
 
 from agent.lifecycle.supervision import first_of
 from agent.runtime.spec import State
-from agent.tasks.container import Observed, ResumeAgainError
+from agent.tasks.container import ContainerLostError, Observed, ResumeAgainError
 from agent.tasks.engine_container import NOT_FOUND
 from agent.tasks.image import CREATE_TIMEOUT, ImageContainer
 from agent.tasks.podman_wiring import PodmanWiring
@@ -24,7 +25,7 @@ from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DOCKER_SOCKET, FORMER_MANAGER_LABEL, REPLACE_SUFFIX, USER_AGENT
 from swarm.docker.client import Engine, EngineError
 from swarm.docker.containers import endpoints_of
-from swarm.errors import SwarmError
+from swarm.errors import SwarmError, UnavailableError
 from swarm.model import NodeRole, TaskState
 from swarm.settings.stop_grace import stop_grace_of
 
@@ -36,6 +37,7 @@ class AdoptedContainer(ImageContainer):
     """The container of a task that was started by an earlier agent or by Docker's swarm mode."""
 
     _was_healthy = False
+    _has_inspected = False
     _is_outdated = False
     _spare_id = ""  # during a replacement: the new container until it has run, then the old one
 
@@ -61,10 +63,33 @@ class AdoptedContainer(ImageContainer):
             self._host.sole_containers.remove(known.container_id)
             self._id = known.container_id
             self.observed = Observed(state=State.RUNNING, container_id=self._id, pid=known.pid)
-        observed = await super().observe(patient=patient)
+        if not self._has_inspected and self._task.status.state is TaskState.RUNNING:
+            observed = await self._observe_first(patient=patient)
+        else:
+            observed = await super().observe(patient=patient)
+        self._has_inspected = True
         is_interrupted = self._is_outdated and self._spare_id
         if observed and is_interrupted and self._task.status.state <= TaskState.RUNNING:
             return replace(observed, state=State.RUNNING)  # resume() completes the replacement
+        return observed
+
+    async def _observe_first(self, *, patient: bool) -> Observed | None:
+        """Inspect a container that a user may be restarting, which blocks until it has started."""
+        engine = await (self._engine.up() if patient else self._engine.require())
+        if not self._id:
+            with contextlib.suppress(UnavailableError):  # The inspection repeats the search.
+                await self._find()
+        is_plain = self._id and not (engine.version.podman or self._pause_id or self._is_outdated)
+        if not is_plain or self._host.networks.running is None:
+            return await super().observe(patient=patient)
+        self._restarts.assume_signal()
+        self._expect_restarts()
+        observed = await super().observe(patient=patient)
+        if observed and observed.state is State.EXITED:
+            with contextlib.suppress(ContainerLostError):  # It has ended with its engine or host.
+                await self.check_exit()
+                await self._restarts.wait_for_return(self._id)
+                observed = await super().observe(patient=patient)
         return observed
 
     async def resume(self) -> None:

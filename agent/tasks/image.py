@@ -298,7 +298,11 @@ class ImageContainer(EngineContainer):
     async def resume(self) -> None:
         if isinstance(self._wiring, PodmanWiring):  # Docker keeps a running container's networks.
             await self._wiring.refresh()
-        if not self._pause_id and self._task.status.state is not TaskState.RUNNING:
+        status = self._task.status
+        is_known_run = (
+            status.container and self.observed and status.container.pid == self.observed.pid
+        )
+        if not self._pause_id and not (status.state is TaskState.RUNNING and is_known_run):
             async with self._wiring.starting(self._id, self._spec):
                 pass
 
@@ -323,12 +327,15 @@ class ImageContainer(EngineContainer):
     def silences(self, *, holdups_only: bool = False) -> AsyncGenerator[Holdup | Outage | None]:
         return self._silence.follow(holdups_only=holdups_only)
 
-    async def _follow(self, *, until_healthy: bool) -> None:
+    def _expect_restarts(self) -> None:
         if not self._restarts.has_begun and not self._pause_id:
             needs = []
             if self._host.networks.running:
                 needs = [self._preparing_networks(), self._wiring.expecting(self._id, self._spec)]
             self._restarts.begin(self._id, *needs)
+
+    async def _follow(self, *, until_healthy: bool) -> None:
+        self._expect_restarts()
         with self._engine.events(self._id) as events:
             while True:
                 observed = await self._observe_run()

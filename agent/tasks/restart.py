@@ -66,8 +66,14 @@ class RestartWatch:
     def note(self, state: Mapping[str, Any]) -> None:
         """Record the ``State`` from the engine's latest description of the container."""
         self._state = {key: state.get(key) for key in ("StartedAt", "FinishedAt", "StoppedByUser")}
+        if not self._started_at and state.get("Status") == "running":
+            self._started_at = self._state["StartedAt"] or ""
         while self._events is not None and not self._events.empty():
             self._was_signalled |= self._events.get_nowait().action == "kill"
+
+    def assume_signal(self) -> None:
+        """Record that the container may have been signalled before the watch began."""
+        self._was_signalled = True
 
     @property
     def may_return(self) -> bool:
@@ -104,7 +110,7 @@ class RestartWatch:
         return actions == ["die"]
 
     def take_restart(self) -> bool:
-        """Return whether the running container has started again since the last call."""
+        """Return whether the running container has started again. Each restart counts once."""
         earlier = self._started_at
         self._started_at = self._state["StartedAt"] or ""
         if earlier in {"", self._started_at} or self.count.value is None:

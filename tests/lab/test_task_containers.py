@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -136,7 +137,7 @@ def test_a_task_is_one_container_with_its_networks_ports_and_names(swarm: Swarm)
 
 
 def test_a_task_and_its_followed_log_outlast_restarts(swarm: Swarm, tmp_path: Path) -> None:
-    """First its container is restarted, then its node's daemon, then the container again."""
+    """Its container is restarted before, after and during a restart of its node's daemon."""
     lab, log = swarm.hosts.lab, tmp_path / "log"
     container = swarm.create(
         "web", "--network", "front", "--label", "overswarm.outbound=none",
@@ -147,6 +148,9 @@ def test_a_task_and_its_followed_log_outlast_restarts(swarm: Swarm, tmp_path: Pa
 
     def restart() -> None:
         swarm.docker("restart", container, host="w1")
+        await_new_run()
+
+    def await_new_run() -> None:
         pid = int(swarm.docker("inspect", "-f", "{{.State.Pid}}", container, host="w1"))
         eventually(lambda: swarm.inspect(task)["Status"]["ContainerStatus"]["PID"], pid)
         for host, port in (("m1", 8095), ("w1", 8096)):
@@ -168,6 +172,12 @@ def test_a_task_and_its_followed_log_outlast_restarts(swarm: Swarm, tmp_path: Pa
             eventually(log.read_text, "started\nstarted\n1\n2\nstarted\n")
         finally:
             follower.kill()
+    stop(lab, "w1")
+    with ThreadPoolExecutor() as pool:  # Docker waits for its network driver.
+        restarting = pool.submit(swarm.engine, "w1", "restart", container)
+        lab.start("w1")
+        assert restarting.result().stderr == ""
+    await_new_run()
     assert swarm.docker("service", "ps", "-q", "web") == task
 
 
