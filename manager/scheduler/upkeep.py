@@ -59,6 +59,7 @@ class Upkeep:
         """Return to a kept task whose replacement has not started, and is no longer wanted.
 
         Either the task's node is back, or a resumed update is going to make a new attempt.
+        A node's return does not undo an update's attempts, or their count would begin again.
         """
         head = slot.head
         if head is None or is_started(head) or has_completed_job(head):
@@ -71,9 +72,10 @@ class Upkeep:
                 has_completed_job(task) or (is_live(task) and not self._residency.is_lost(task))
             )
             is_retried = self._update.must_retry(slot) and self._residency.is_serving(task)
-            if (is_back and task.id == slot.state.moved_task) or is_retried:
-                node = self._view.nodes.get(task.node_id)
-                slot.revert_to(task, is_outdated=not is_current(self._service, task, node))
+            is_outdated = not is_current(self._service, task, self._view.nodes.get(task.node_id))
+            is_superseded = is_outdated and _has_tried_current_spec(slot, head)
+            if (is_back and task.id == slot.state.moved_task and not is_superseded) or is_retried:
+                slot.revert_to(task, is_outdated=is_outdated)
                 return
 
     def _end_return_grace(self, slot: Slot, head: Task) -> None:
@@ -256,6 +258,11 @@ class Upkeep:
             )
             slot.change(task, status=status)
         slot.remember(evicted_task="")
+
+
+def _has_tried_current_spec(slot: Slot, head: Task) -> bool:
+    """Return whether a slot has had a task with the service's spec that has ended by itself."""
+    return not slot.is_outdated and (ended_by_itself(head) or slot.state.restarts > 0)
 
 
 def _has_newer_head(slot: Slot, head: Task) -> bool:

@@ -302,3 +302,31 @@ def test_docker_awaits_only_the_nodes_that_run_a_global_service(world, change, i
     world.run(10)
     nodes = {task.node_id for task in tasks(world) if is_up_to_date(world.store.view, task)}
     assert nodes == ({"n1", "n2", "n3"} if is_awaited else {"n1", "n2"})
+
+
+@pytest.mark.parametrize(
+    ("behaviour", "settings", "attempts"),
+    [
+        ("aborts", {"condition": "none", "start_first": True}, 1),
+        ("aborts", {"attempts": 1, "delay": 30, "start_first": True}, 2),
+        ("rejected", {"condition": "none"}, 1),
+        ("rejected", {"attempts": 1}, 2),
+    ],
+)
+def test_the_return_of_an_old_task_gives_a_failed_update_no_extra_attempt(
+    world, behaviour, settings, attempts
+):
+    deploy(world, world.spec("web"))
+    (old,) = running(world)
+    others = {"n1", "n2", "n3"} - {old.node_id}
+    for node_id in sorted(others):  # The old task is kept while nothing can replace it.
+        world.set_availability(node_id, NodeAvailability.PAUSE)
+    world.cut_off(old.node_id)
+    world.run(10)
+    deploy(world, world.spec("web", behaviour=behaviour, action="continue", **settings))
+    world.set_availability(min(others), NodeAvailability.ACTIVE)
+    world.run(8)
+    world.reconnect(old.node_id)
+    world.run(120)
+    new = [task for task in tasks(world) if task.spec.force_update != old.spec.force_update]
+    assert len(new) == attempts
