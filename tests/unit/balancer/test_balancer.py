@@ -29,9 +29,13 @@ class FakeDataplane:
             lambda _, step: step(self), use_netlink=False, companion=lambda _: None
         )
         self.vips: set[IPAddress] = set()
+        self.taken_over: list[str] = []
 
     def watch(self, callback: Callable[[str], None]) -> None:
         pass
+
+    async def take_over(self, network_id: str) -> None:
+        self.taken_over.append(network_id)
 
     async def run_in(self, _: str, step: Callable[[Any], Any]) -> Any:
         return step(self)
@@ -101,5 +105,27 @@ async def test_a_restarted_agent_never_writes_only_some_of_the_published_ports()
             tested.put_backend(HOST, f"{number}", backend)
     await until(lambda: dataplane.accepted)
     assert all("8080" in each and "8081" in each for each in dataplane.accepted)
+    running.cancel()
+    await asyncio.wait([running])
+
+
+async def test_a_deferred_table_is_written_as_soon_as_a_backend_changes(monkeypatch):
+    monkeypatch.setattr(conntrack, "find", lambda *_: ())
+    dataplane = FakeDataplane()
+    tested = Balancer(dataplane)
+    vip = ip_address("10.0.1.100")
+    tested.put_backend("net", "old", Backend(frontend=vip, target=ip_address("10.0.1.2")))
+    tested.add_network("net")
+    tested.defer("net")
+    tested.add_network("other")  # shows that the balancer has had its turn
+    running = asyncio.create_task(tested.run())
+    await until(lambda: not tested._networks["other"].dirty)
+    assert not dataplane.vips
+
+    tested.put_backend("net", "new", Backend(frontend=vip, target=ip_address("10.0.1.3")))
+    await until(lambda: dataplane.vips)
+    assert dataplane.taken_over == ["net"]
+    assert "10.0.1.2" in dataplane.accepted[-1]
+    assert "10.0.1.3" in dataplane.accepted[-1]
     running.cancel()
     await asyncio.wait([running])
