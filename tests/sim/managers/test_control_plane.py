@@ -3,6 +3,7 @@
 The seeds here are fixed, because elections are random and their bounds hold only almost always.
 """
 
+import itertools
 import json
 import os
 import subprocess
@@ -141,6 +142,8 @@ def test_it_finds_a_stop_that_the_scheduler_has_not_ordered():
         (busy_engine.service_meets_busy_engine, "log", {"end": "update", "restarts": True}),
         (busy_engine.service_meets_busy_engine, "log", {"end": "health"}),
         (busy_engine.service_meets_busy_engine, "notice", {"end": "crash"}),
+        (busy_engine.service_meets_busy_engine, "notice", {"end": "crash", "restarts": True}),
+        (busy_engine.job_meets_busy_engine, "notice", {"restarts": True}),
         (busy_engine.service_meets_busy_engine, "copy", {"end": "removal"}),
         (busy_engine.update_meets_hanging_start, "create", {}),
         (busy_engine.update_meets_hanging_start, "mount", {"volume": "data"}),
@@ -157,6 +160,62 @@ def test_it_finds_a_job_that_is_repeated_for_lack_of_its_exit_code():
     bug = patch("agent.tasks.silence.exit_code_matters", lambda *_, **__: False)
     with bug, pytest.raises(AssertionError, match=rules.JOB_REPEATED):
         seeds.run(simulate, range(10))
+
+
+def for_release(*values):
+    return pytest.param(*values, marks=pytest.mark.release)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("slow", "joins_before_mount", "daemon_starts"),
+    [
+        ({}, False, True),
+        ({"mount": 25}, True, False),
+        ({"unmount": 5, "mount": 25}, False, True),
+        *(
+            for_release({step: seconds}, joins_before_mount, daemon_starts)
+            for step, seconds, joins_before_mount, daemon_starts in itertools.product(
+                ("mount", "unmount"), (1, 18, 34, 60), (False, True), (False, True)
+            )
+        ),
+    ],
+    ids=str,
+)
+def test_a_service_has_its_backend_again_after_docker_restart(
+    slow, joins_before_mount, daemon_starts
+):
+    options = {"joins_before_mount": joins_before_mount, "daemon_starts": daemon_starts}
+    scenario.simulate(1, busy_engine.container_is_restarted, slow=slow, **options)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("step", "seconds", "monitor"),
+    [
+        ("unmount", 60, 120),
+        ("notice", 90, 45),
+        for_release("unmount", 90, 45),
+        for_release("log", 60, 120),
+        for_release("log", 90, 45),
+        for_release("notice", 100, 120),
+    ],
+)
+def test_a_crash_fails_an_update_however_late_the_engine_reports_it(step, seconds, monitor):
+    course = busy_engine.release_crashes_on_busy_engine
+    scenario.simulate(0, course, step=step, seconds=seconds, monitor=monitor)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("reason", ["attempts", "never running"])
+def test_a_crashed_task_waits_for_an_exit_code_that_its_managers_need(reason):
+    scenario.simulate(0, busy_engine.exit_code_is_needed, step="unmount", reason=reason)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [0, *map(for_release, range(1, 6))])
+def test_a_returning_daemon_does_not_announce_a_task_that_has_become_unhealthy(seed):
+    scenario.simulate(seed, service_changes.task_becomes_unhealthy_while_daemon_is_away)
 
 
 def run_script(python, script, *arguments, **variables):

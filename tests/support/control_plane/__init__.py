@@ -9,5 +9,6 @@ See ``docs/internals/testing.md``. The ``compat`` modules let it run earlier rel
 - ``world``: a swarm of such hosts, and its user.
 - ``faults``: what can stall. ``rules``: what must hold. ``scenario``: the course of a seed, and
   ``daemon_faults`` the courses that hit daemons, kernels and engines. ``disks`` has the course
-  with slow disks, and ``busy_engine`` those in which an engine hangs on one container.
+  with slow disks, and ``busy_engine`` those in which an engine hangs on one container,
+  or restarts it.
 """

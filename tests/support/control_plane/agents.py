@@ -129,6 +129,9 @@ class Agent:
     def serving(self):
         return [each.task for each in self.host.engine.containers.values() if each.is_alive]
 
+    def healthy(self):
+        return [each.task for each in self.host.engine.containers.values() if each.is_healthy]
+
     def is_silent(self, address):
         """Return whether this node knows an endpoint only from a node that gossip has lost."""
         networks = self._running and self._running._service and self._running.networks

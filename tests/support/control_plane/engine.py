@@ -1,7 +1,8 @@
 """A model of dockerd: its API, its events, and its calls to the product's network driver.
 
 Like dockerd, it holds a container's lock while it calls the driver. So it neither reports an exit
-nor answers an inspection before the driver has answered ``Leave``, or has been given up on.
+nor answers an inspection before the driver has answered ``Leave``, or has been given up on. It
+also holds that lock while it mounts and unmounts the container's volumes.
 """
 
 import asyncio
@@ -14,7 +15,7 @@ import signal
 import stat
 from datetime import UTC, datetime
 
-from support.control_plane.containers import NEVER, Container
+from support.control_plane.containers import NEVER, Container, Run
 from support.control_plane.hosts import Responsiveness, Thread, call_in
 from support.managers.cluster import EPOCH_NS
 from swarm.contract import TASK_LABEL
@@ -25,7 +26,6 @@ DRIVER_RETRIES = (1, 2, 4, 8)
 """Seconds between dockerd's attempts to reach a driver that does not listen."""
 
 _CONFIG = {"Healthcheck": {"Test": ["CMD", "check"], "Retries": 3}}
-_UNHEALTHY = {"Status": "unhealthy", "FailingStreak": 3}
 _INFO = {
     "ServerVersion": "28.5.0",
     "DockerRootDir": "/var/lib/docker",
@@ -41,9 +41,13 @@ class Dockerd:
         driver: the daemon's thread and the driver's handlers, or None while no daemon listens.
         shutdown_ms: how long a command needs to exit after its stop signal.
         slowest_startup_ms: how long a command may need until it listens.
+        first_check_ms: how long a command needs to pass its health check.
         job_ms: how long a job's command runs.
         blocks: for the name of a service and a step, the event that its next container waits for.
+        delays: likewise, the seconds that its next container spends in a step.
         blocked: the tasks whose containers have met such a block.
+        joins_before_mount: it connects a container before it mounts the volumes, and creates the
+            namespace afterwards, as Docker 20.10 does. Docker 28 mounts them first.
     """
 
     def __init__(self, world, host):
@@ -57,9 +61,10 @@ class Dockerd:
         self.containers = {}
         self.networks = {}
         self.driver = None
-        self.blocks, self.blocked = {}, []
+        self.blocks, self.delays, self.blocked = {}, {}, []
+        self.joins_before_mount = random.Random(f"{world.seed} {host.name}").random() < 0.5
         self.shutdown_ms, self.slowest_startup_ms = 300, 0
-        self.job_ms = 300
+        self.first_check_ms, self.job_ms = 0, 300
         self._pids = itertools.count(100)
         self._events = []
         self._subscribers = {}
@@ -95,11 +100,11 @@ class Dockerd:
             case _, "images", *_:
                 return []
             case "GET", "events":
-                return self._logged(json.loads(query["filters"]))
+                return self._logged(json.loads(query["filters"]), float(query["since"]))
             case _, "networks", *words:
                 return self._route_network(method, words, body)
             case "GET", "containers", "json":
-                return self._list(json.loads(query["filters"]))
+                return self._list(json.loads(query["filters"]), has_all="all" in query)
             case "POST", "containers", "create":
                 return await self._create(body, query["name"])
             case _, "containers", container_id, *action:
@@ -144,22 +149,26 @@ class Dockerd:
         connected = (each for each in self.containers.values() if name in each.endpoints)
         return {each.id: {"EndpointID": each.endpoints[name]["EndpointID"]} for each in connected}
 
-    def _list(self, filters):
+    def _list(self, filters, *, has_all):
         labels = dict(label.split("=") for label in filters.get("label", ())).items()
         return [
             {"Id": each.id, "Labels": each.labels, "Names": [f"/{each.name}"], "State": each.status}
             for each in self.containers.values()
             if labels <= each.labels.items() and each.status in filters.get("status", [each.status])
             if each.id in filters.get("id", [each.id])
-            if "health" not in filters or (each.is_unhealthy and each.status == "running")
+            if _health(each) in filters.get("health", [_health(each)])
+            if has_all or "status" in filters or each.status == "running"
         ]
 
     async def _pass(self, step, task):
-        """Hang if a step is blocked for a task's service. Only one container is hit."""
+        """Hang if a step is blocked or slow for a task's service. Only one container is hit."""
         if release := self.blocks.pop((task.service_annotations.name, step), None):
             self.world.journal.info("BLOCKED", step=step, task=task.id)
             self.blocked.append(task)
             await release.wait()
+        if seconds := self.delays.pop((task.service_annotations.name, step), None):
+            self.world.journal.info("SLOW", step=step, task=task.id, seconds=seconds)
+            await asyncio.sleep(seconds)
 
     async def copy_from(self, container):
         """Hold a running container's lock, as ``docker cp`` does."""
@@ -179,15 +188,19 @@ class Dockerd:
 
     async def _inspect(self, container, _):
         async with container.lock:
-            is_running = container.status == "running"
+            is_running, run = container.status == "running", container.run
             state = {
                 "Status": container.status,
-                "Pid": container.pid if is_running else 0,
-                "ExitCode": 0 if is_running else container.exit_code,
-                "StartedAt": _timestamp(container.started_at),
-                "FinishedAt": _timestamp(NEVER if is_running else container.ended_at),
+                "Pid": run.pid if is_running else 0,
+                "ExitCode": 0 if is_running else 128 if container.error else run.exit_code,
+                "Error": container.error,
+                "StartedAt": _timestamp(run.started_at),
+                "FinishedAt": _timestamp(_finished_at(container)),
+                "Health": {
+                    "Status": _health(container),
+                    "FailingStreak": 3 if run.health == "unhealthy" else 0,
+                },
             }
-            state["Health"] = _UNHEALTHY if container.is_unhealthy else {"Status": "healthy"}
             settings = {"Networks": dict(container.networks)}
             return {
                 "Id": container.id,
@@ -198,48 +211,80 @@ class Dockerd:
 
     async def _start(self, container, _):
         async with container.lock:
-            if container.status == "running":
-                return
-            assert container.status == "created", "the container of a task starts again"
-            if container.id not in self.containers or container.networks.keys() - self.networks:
-                raise EngineError(404, "the container or one of its networks is gone")
-            await self._pass("mount", container.task)
-            container.sandbox.symlink_to("/proc/self/ns/net")  # it is opened, and never entered
-            try:
+            assert container.status != "exited", "the daemon starts a task's container again"
+            await self._run(container)
+
+    async def restart(self, container, grace=10):
+        """Do what ``docker restart`` does, and return its error message, if any."""
+        self.world.journal.info("RESTART", task=container.task.id)
+        await self._stop(container, {"t": grace})
+        try:
+            async with container.lock:
+                await self._run(container)
+        except EngineError as error:
+            self.world.journal.info("RESTART FAILS", task=container.task.id, reason=str(error))
+            return str(error)
+        self._log("container", "restart", container.id)
+        return ""
+
+    async def _run(self, container):
+        """Start a new run, unless there is one. The caller holds the container's lock."""
+        if container.status == "running":
+            return
+        if container.id not in self.containers or container.networks.keys() - self.networks:
+            raise EngineError(404, "the container or one of its networks is gone")
+        if container.is_being_removed:
+            raise EngineError(409, "container is marked for removal and cannot be started")
+        run = Run(self, container, len(container.runs))
+        try:
+            if self.joins_before_mount:
                 for name in container.networks:
-                    await self._connect(container, name)
-            except SwarmError as error:
-                await self._disconnect(container)
-                container.exit_code = 128
-                raise EngineError(500, str(error)) from error
-            container.start(next(self._pids), self.rng.randint(0, self.slowest_startup_ms))
-            self.world.journal.info("PROCESS STARTS", task=container.task.id)
-            self.world.rules.started(container)
+                    await self._connect(container, name, run.sandbox)
+            await self._pass("mount", container.task)
+            run.sandbox.symlink_to("/proc/self/ns/net")  # it is opened, and never entered
+            for name in container.networks:
+                if not self.joins_before_mount:
+                    await self._connect(container, name, run.sandbox)
+                self._links[container.endpoints[name]["EndpointID"]] = str(run.sandbox)
+        except SwarmError as error:
+            await self._disconnect(container, run.sandbox)
+            container.error = str(error)
+            raise EngineError(500, str(error)) from error
+        container.start(run, next(self._pids), self.rng.randint(0, self.slowest_startup_ms))
+        self.world.journal.info("PROCESS STARTS", task=container.task.id)
+        self._log("container", "start", container.id)
+        self.world.rules.started(container)
 
     async def _stop(self, container, query):
+        async with container.lock:
+            if container.status != "running":
+                return
+            run = container.run
         for number, seconds in (signal.SIGTERM, int(query["t"])), (signal.SIGKILL, None):
             async with container.lock:
-                if container.status != "running":
-                    return
+                if run.exit_noticed.is_set():
+                    break
             self._log("container", "kill", container.id)
-            container.send_signal(number)
+            run.send_signal(number)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await container.exit_noticed.wait()
-                self._log("container", "stop", container.id)
+                    await run.exit_noticed.wait()
+                break
+        self._log("container", "stop", container.id)
 
     async def _remove(self, container, _):
         async with container.lock:  # a start is completed first
+            container.is_being_removed = True
             await self._pass("remove", container.task)
-            container.send_signal(signal.SIGKILL)
+            container.run.send_signal(signal.SIGKILL)
         if container.status == "running":
-            await container.exit_noticed.wait()
+            await container.run.exit_noticed.wait()
         self.containers.pop(container.id, None)
         self._log("container", "destroy", container.id)
 
     def health_changed(self, container):
-        self.world.journal.info("UNHEALTHY", task=container.task.id)
-        self._log("container", "health_status: unhealthy", container.id)
+        self.world.journal.info(container.run.health.upper(), task=container.task.id)
+        self._log("container", f"health_status: {container.run.health}", container.id)
 
     def process_ended(self, container):
         self.world.journal.info("PROCESS ENDS", task=container.task.id)
@@ -249,11 +294,11 @@ class Dockerd:
         await self._pass("notice", container.task)
         async with container.lock:
             await self._pass("log", container.task)
-            await self._disconnect(container)
+            await self._disconnect(container, container.run.sandbox)
             await self._pass("unmount", container.task)
             container.status = "exited"
         self._log("container", "die", container.id)
-        container.exit_noticed.set()
+        container.run.exit_noticed.set()
 
     # Events
 
@@ -263,10 +308,11 @@ class Dockerd:
         for queue, thread in self._subscribers.items():
             self.world.after(0.001, thread.run, queue.put_nowait, event)
 
-    def _logged(self, filters):
+    def _logged(self, filters, since):
         return [
             json.dumps(event)
-            for _, event in self._events
+            for time, event in self._events
+            if round(time, 3) >= round(since, 3)
             if event["Actor"]["ID"] in filters["container"] and event["Action"] in filters["event"]
         ]
 
@@ -285,7 +331,7 @@ class Dockerd:
 
     # The network driver
 
-    async def _connect(self, container, name):
+    async def _connect(self, container, name, sandbox):
         settings, ipam = container.networks[name], self.networks[name]["IPAM"]
         mac = f"02:{self.rng.randbytes(5).hex(':')}"
         endpoint = {
@@ -302,12 +348,11 @@ class Dockerd:
         await self._call(
             "NetworkDriver.CreateEndpoint", endpoint, Interface=interface, Options=options
         )
-        sandbox = f"/{container.sandbox.relative_to(self.root)}"
-        await self._call("NetworkDriver.Join", endpoint, SandboxKey=sandbox)
-        self._links[endpoint["EndpointID"]] = str(container.sandbox)
+        key = f"/{sandbox.relative_to(self.root)}"
+        await self._call("NetworkDriver.Join", endpoint, SandboxKey=key)
         self._log("network", "connect", name, container=container.id)
 
-    async def _disconnect(self, container):
+    async def _disconnect(self, container, sandbox):
         for name, endpoint in tuple(container.endpoints.items()):
             with contextlib.suppress(SwarmError):
                 await self._call("NetworkDriver.Leave", endpoint)
@@ -317,7 +362,7 @@ class Dockerd:
             for call in "NetworkDriver.DeleteEndpoint", "IpamDriver.ReleaseAddress":
                 with contextlib.suppress(SwarmError):
                     await self._call(call, endpoint)
-        container.sandbox.unlink()
+        sandbox.unlink(missing_ok=True)
         self.host.kernel.namespace_removed()
 
     async def await_link(self, netns, _):
@@ -349,6 +394,17 @@ class Dockerd:
             if not answer.done():
                 answer.set_exception(ConnectionError())
         self.world.after(0, self.thread.turn)
+
+
+def _health(container):
+    """Return the health that Docker shows. It calls a container unhealthy once it has exited."""
+    return "unhealthy" if container.status == "exited" else container.run.health
+
+
+def _finished_at(container):
+    """Return the last exit that the engine knows of. A restart does not reset it."""
+    noticed = (run.ended_at for run in container.runs if run.exit_noticed.is_set())
+    return max(noticed, default=NEVER)
 
 
 def _timestamp(milliseconds):

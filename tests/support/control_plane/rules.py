@@ -7,7 +7,8 @@ import math
 from collections import defaultdict
 
 from support.control_plane.kernel import Router
-from swarm.model import Node, NodeState, Task, TaskState
+from swarm.model import Node, NodeState, Service, Task, TaskState, UpdateState
+from swarm.specs import update_config_of
 
 NETWORK = "blue"
 
@@ -49,6 +50,12 @@ BUSY_ENGINE = 69
 """From when an engine hangs on a task's container until its replacement runs, as on Docker."""
 REASON = 35
 """From then until the status of a task that has to wait names the container."""
+BACKEND = 10
+"""From when a restarted container, or its replacement, is healthy until every node uses it."""
+QUICK_RESTART = 10
+"""How long the mounts and unmounts of a restart may take, without the task being replaced."""
+UNREPORTED_EXIT = 30
+"""From an exit that the engine does not report until the managers know that the task has ended."""
 QUIET = 7
 """How long the endpoints are watched once they are right. No announcement is delayed so long."""
 MAX_ELECTIONS = 6
@@ -64,12 +71,16 @@ ENDLESS_WAIT = "a wait for a node does not end"
 STOPPED_IN_VAIN = "a keeper stops a task that has no prepared replacement"
 SIGNALLED_TWICE = "a keeper signals a task that is already stopping"
 SERVES_TWICE = "a replica serves twice"
-UNREACHABLE = "a running task is unreachable, or an ended one is still in use"
+UNREACHABLE = "a healthy task is unreachable, or another one is still in use"
 DEAD_BACKEND = "clients do not use exactly the replica that is left"
 UNHEALTHY = "an unhealthy task keeps serving"
 RETURNS = "a withdrawn task returns"
 HIDDEN_EXIT = "the exit of a task is not reported"
 STUCK_START = "a replica waits for a kernel that hangs"
+HIDDEN_CRASH = "an update is completed, although its release has crashed"
+UNNOTICED_CRASH = "an update does not fail, although its release has crashed"
+OUTCOME_LOST = "a task is replaced without the exit code that its managers need"
+RESTART_ENDS_TASK = "a quick restart of its container ends a task"
 JOB_REPEATED = "a command that has succeeded runs again"
 HELD_UP = "one container holds up another task"
 SILENT_WAIT = "a task waits for its engine without saying so"
@@ -85,6 +96,7 @@ class Rules:
         drained, removed: the nodes that the user has drained or removed.
         scaled: the names of the services that the user has scaled.
         may_start_late: the IDs of tasks whose hanging start may end beside their replacement.
+        restarted: the IDs of tasks whose slow restart by the user may do the same.
         returns: describes each withdrawn task that has returned.
         tasks: the last version of every task that has existed, by ID.
     """
@@ -94,7 +106,7 @@ class Rules:
         self.excused = set()
         self.reachable = set()
         self.drained, self.removed, self.scaled = set(), set(), set()
-        self.may_start_late = set()
+        self.may_start_late, self.restarted = set(), set()
         self.forbids_returns = False
         self.returns = []
         self.tasks = {}
@@ -126,6 +138,8 @@ class Rules:
             self._require(new.id in self.excused, f"{HEALTHY_DOWN}: {new.id}")
             self._given_up.add(new.id)
             self._world.checker.counts["nodes down"] += old.status.state is not NodeState.DOWN
+        if isinstance(new, Service) and _is_updated(new) and not (old and _is_updated(old)):
+            self._require_no_crash(new)
         is_task = isinstance(old, Task) and new is not None and old.job_iteration is None
         if (
             is_task
@@ -134,6 +148,16 @@ class Rules:
             is_excused = new.node_id in self.excused or self._user_has_ended(new)
             self._require(is_excused, f"{HEALTHY_STOPPED}: {new.node_id}")
             self._world.checker.counts["tasks replaced"] += 1
+
+    def _require_no_crash(self, service):
+        """Require that no task of a completed update has crashed early in its monitoring period."""
+        monitor_ms = update_config_of(service.spec, rollback=False).monitor / 1e6
+        for container in self.starts_of(service.spec.annotations.name):
+            task, run = container.task, container.runs[0]
+            is_new = task.meta.created_at >= service.update_status.started_at
+            is_early = run.ended_at <= run.started_at + monitor_ms - 1000 * UNREPORTED_EXIT
+            is_hidden = is_new and is_early and run.has_crashed
+            self._require(not is_hidden, f"{HIDDEN_CRASH}: {task.id}")
 
     def started(self, container):
         task = container.task
@@ -147,6 +171,7 @@ class Rules:
                 is_twin = other.id != task.id and _slot_of(other) == _slot_of(task)
                 is_excused = any(map(self.may_run_twice, (task.node_id, other.node_id)))
                 is_excused = is_excused or task.id in self.may_start_late
+                is_excused = is_excused or bool({task.id, other.id} & self.restarted)
                 self._require(
                     is_excused or not is_twin, f"{SERVES_TWICE}: {other.node_id}, {task.node_id}"
                 )
@@ -177,7 +202,7 @@ class Rules:
         self._require(
             has_replacement or self._user_has_ended(task), f"{STOPPED_IN_VAIN}: {task.id}"
         )
-        self._require(not container.is_signalled, f"{SIGNALLED_TWICE}: {task.id}")
+        self._require(not container.run.is_signalled, f"{SIGNALLED_TWICE}: {task.id}")
         self._world.checker.counts["tasks stopped by keepers"] += 1
 
     def all_ready(self):
@@ -220,9 +245,9 @@ class Rules:
         return not self.wrong_endpoints()
 
     def wrong_endpoints(self):
-        """Describe the backends, names and routes that differ from the running tasks."""
+        """Describe the backends, names and routes that differ from the running, healthy tasks."""
         agents = self._world.agents
-        serving = {_address_of(task) for each in agents for task in each.serving() if task.networks}
+        serving = {_address_of(task) for each in agents for task in each.healthy() if task.networks}
         return [
             f"{host} has {what} {sorted(found)}, not {sorted(serving)}"
             for host in self._users()
@@ -282,7 +307,7 @@ class Rules:
         self._known[host, what] = addresses
 
     def _is_withdrawn(self, task):
-        """Return whether a task had ended or been replaced before its daemon last started.
+        """Return whether a task had ended, failed or been replaced before its daemon started.
 
         That daemon has never had a reason to announce it. Nor has one that is long gone. But
         one that dies before it can withdraw the task seems to confirm it, until gossip notices.
@@ -293,10 +318,15 @@ class Rules:
             and not agent.is_gossiping
         ):
             return False
-        ended_at = self._containers[task.id].ended_at
-        obsolete_at = min(ended_at, self._unwanted_at.get(task.id, math.inf))
+        run = self._containers[task.id].run
+        obsolete_at = min(run.ended_at, run.unhealthy_at, self._unwanted_at.get(task.id, math.inf))
         is_long_gone = not agent.up and self._world.clock.now > agent.exited_at + 1000 * DETECTION
         return obsolete_at < (math.inf if is_long_gone else agent.started_at)
+
+
+def _is_updated(service):
+    status = service.update_status
+    return status is not None and status.state is UpdateState.COMPLETED
 
 
 def _address_of(task):

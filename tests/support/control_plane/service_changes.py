@@ -1,6 +1,7 @@
 """Courses in which services are scaled, nodes are removed, and health checks fail."""
 
 from functools import partial
+from unittest.mock import patch
 
 from manager.cluster.nodes import remove_node
 from manager.cluster.services import update_service
@@ -108,6 +109,30 @@ def task_becomes_unhealthy_without_manager(world):
     world.require_within(rules.NODES, lambda: not container.is_alive, rules.UNHEALTHY)
 
 
+@patch("agent.networks.takeover.CONTAINERS_PER_STEP", 1)  # A few containers stand for many.
+def task_becomes_unhealthy_while_daemon_is_away(world):
+    """The returning daemon must not announce it, even if new requests keep it busy."""
+    host, client = faults.busy_worker(world), world.hosts["n1"]
+    world.create(client, "churn", networks=[rules.NETWORK], constraints=[f"node.id=={host.name}"])
+    world.require_within(10, lambda: world.tasks("churn") and world.rules.tasks_settled())
+    world.require_within(rules.ENDPOINTS, world.rules.endpoints_settled, rules.UNREACHABLE)
+    container, (neighbour,) = _containers(host, "web")[0], _containers(host, "churn")
+    world.checker.counts["fault unhealthy task"] += 1
+    faults.take_daemon_away(world, host)
+    container.fail_health_check()
+    is_avoided = partial(world.rules.is_avoided, container.task, client)
+    world.require_within(rules.DETECTION, is_avoided, rules.UNHEALTHY)
+    host.agent.start()
+    world.rules.restarted.add(neighbour.task.id)
+    is_busy = world.rng.random() < 0.8
+    for _ in range(12):
+        world.run(1.2)
+        if is_busy and neighbour.is_alive:
+            host.engine.thread.spawn(host.engine.restart(neighbour))
+    assert not world.rules.returns, f"{rules.RETURNS}: {world.rules.returns}"
+    world.require_within(rules.NODES, lambda: not container.is_alive, rules.UNHEALTHY)
+
+
 def _restart(world, host):
     faults.take_daemon_away(world, host)
     world.run(world.rng.uniform(0, 4))
@@ -143,5 +168,6 @@ COURSES = {
     node_without_daemon_is_removed: 1,
     task_becomes_unhealthy: 2,
     task_becomes_unhealthy_without_manager: 1,
+    task_becomes_unhealthy_while_daemon_is_away: 2,
 }
 """These courses need only one manager. The numbers are their weights."""

@@ -157,7 +157,7 @@ def _assign_slow_task(world, host, name, has_progressed):
     world.require_within(20, is_due, step=0.001)
     for container in containers():
         if container.is_alive:
-            container.listens_at = world.clock.now + 2500
+            container.run.listens_at = world.clock.now + 2500
             world.run(world.rng.choice((0, 1)))
 
 
