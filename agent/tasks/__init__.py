@@ -22,8 +22,8 @@ Start with ``lifecycle``. Its steps are in ``starting``, ``resuming``, ``serving
   commands (:mod:`agent.runtime`), and ``image`` with ``engine_container`` for Docker and Podman.
 - ``host``: the resources that all image tasks share.
 - ``adoption``: takes over containers from ``swarm migrate`` or an earlier agent.
-- ``outage``: gives up tasks whose engine stops responding.
-- ``holdup``: notices a healthy engine that hangs on one task's container.
+- ``silence``: decides what a silent engine means for a task, from the facts of ``silence_watch``.
+- ``outage``: tells the managers when the engine has been down for long.
 - ``neighbours``, ``start_limiter``: which tasks wait for each other, and how many start at once.
 - ``restart``: keeps a task alive across ``docker restart``.
 - ``image_spec``: builds the engine's container configuration.

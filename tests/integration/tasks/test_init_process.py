@@ -49,3 +49,14 @@ async def test_a_running_process_is_not_polled_and_its_exit_is_noticed(monkeypat
     await child.communicate(b"\n")
     await ended
     watcher.forget("")
+
+
+@pytest.mark.parametrize(
+    ("processes", "is_gone"),
+    [({1: "dockerd"}, True), ({1: "init"}, False), ({1: "dockerd", 7: "httpd"}, False)],
+)
+def test_a_missing_process_has_ended_only_if_docker_is_visible(tmp_path, processes, is_gone):
+    for pid, name in processes.items():
+        (tmp_path / str(pid)).mkdir()
+        (tmp_path / f"{pid}/comm").write_text(f"{name}\n")
+    assert InitProcess.is_gone(tmp_path / "7", "0" * 64) is is_gone

@@ -44,7 +44,7 @@ def slow_disks(world):
     faster = [
         each
         for each in world.managers
-        if 3 * seconds.get(each.host, 0) <= seconds[checkpointing.host]
+        if 2 * seconds.get(each.host, 0) <= seconds[checkpointing.host]
     ]
     if leader is checkpointing and 2 * len(faster) > size and world.leader() in faster:
         term += 1  # An election is quicker than the checkpoint, so the leader hands over once.

@@ -117,3 +117,17 @@ def test_a_repeated_report_is_not_stored_again(report):
 def test_an_unknown_reason_does_not_get_a_report_refused():
     message = types_pb2.TaskStatus(state=TaskState.FAILED, message="started", reason=99)
     assert reason_of(_status_untrusted(message)) is TaskReason.RUN_FAILED
+
+
+@pytest.mark.parametrize(
+    ("stored", "reported", "applied_at"),
+    [
+        (status("RUNNING", EXITED), status("FAILED", "exit 3"), 10),
+        (status("RUNNING", EXITED), status("RUNNING", reason=TaskReason.EXITED_UNATTENDED), 10),
+        (status("RUNNING", EXITED), status("RUNNING"), 70),
+        (status("RUNNING"), status("FAILED", "exit 3"), 70),
+    ],
+)
+def test_a_late_outcome_keeps_the_time_of_the_exit(stored, reported, applied_at):
+    task = Task(id="t1", status=replace(stored, applied_at=10))
+    assert as_stored(task, reported, "m1", 70).applied_at == applied_at
