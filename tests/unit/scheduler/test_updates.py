@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from support.managers.scheduling.clients import reported
 from support.managers.scheduling.queries import (
     deploy,
     end,
@@ -15,8 +16,9 @@ from support.managers.scheduling.queries import (
 from support.managers.scheduling.services import constrained, scaled, with_token
 
 from manager.cluster.services import roll_back_service, update_service
+from manager.dispatcher.task_status import as_stored
 from manager.scheduler.executor import write_status
-from swarm.model import NodeAvailability, NodeState, TaskState
+from swarm.model import NodeAvailability, NodeState, TaskReason, TaskState
 
 BOTH_MODES = pytest.mark.parametrize("mode", ["replicated", "global"])
 
@@ -241,6 +243,33 @@ def test_an_update_ends_if_the_service_is_written_just_before_its_status(
     world.update("web", lambda _: world.spec("web", **settings))
     world.run(60)
     assert overtaken
+    assert status(world) == outcome
+
+
+@pytest.mark.parametrize(("exit_after", "outcome"), [(2, "paused"), (40, "completed")])
+def test_an_update_waits_for_the_code_of_an_exit_in_its_monitoring_period(
+    world, exit_after, outcome
+):
+    def report(**changes):
+        def build(tx):
+            task = tx.tasks.require(first.id)
+            stored = as_stored(task, replace(task.status, **changes), "m1", tx.now)
+            tx.update(replace(task, status=stored))
+
+        world.write(build)
+
+    deploy(world, world.spec("web", replicas=2))
+    new = world.spec("web", replicas=2, monitor=10, update_delay=30, condition="none")
+    world.update("web", lambda _: new)
+    seconds_until(world, lambda: 1 in revisions(world))
+    (first,) = (task for task in running(world) if task.spec.force_update == 1)
+    world.run(exit_after)
+    report(reason=TaskReason.EXITED_UNATTENDED)
+    world.run(120)
+    assert status(world) == ("updating" if outcome == "paused" else outcome)
+    assert outcome != "paused" or "exit code" in reported(world).wait.text
+    end(world, first)
+    world.run(10)
     assert status(world) == outcome
 
 
