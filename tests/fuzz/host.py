@@ -243,7 +243,8 @@ def question(data: bytes) -> None:
             engine=HostEngine(Path("/nowhere")),
         )
         runtime: Any = SimpleNamespace(list=list)
-        if not asked.HasField("node"):
+        # These queries would examine the real host, change its rules or send packets from it.
+        if not any(map(asked.HasField, ("node", "host_checks", "watch", "send"))):
             found = await _attempt(
                 answers.Answers(member, runtime).answer(codec.decode(Question, asked))
             )

@@ -697,7 +697,7 @@ async def test_an_outcome_stands_if_the_engine_fails_before_the_clean_up(
 ):
     async def fail_after_the_exit(*_):
         await world.reached("COMPLETE")
-        raise ContainerLostError
+        raise ContainerLostError("the engine is down")
 
     monkeypatch.setattr(ProcessContainer, "attend", fail_after_the_exit)
     async with without_networks(has_task=True, seconds=1):
