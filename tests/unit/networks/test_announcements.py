@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import random
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from support.samples.networks import (
@@ -21,7 +22,8 @@ from support.waiting import until
 
 from agent.gossip import ChangeKind, MemberState
 from agent.gossip.records import EndpointRecord
-from agent.networks import Stage
+from agent.networks import NetnsOwner, Stage
+from agent.networks.unconfirmed import REVIEW_WAIT
 from swarm.errors import HostError
 from swarm.model import NetworkAttachment, Task, TaskState, TaskStatus
 
@@ -190,6 +192,22 @@ async def gossiping(node):
 def assign(node, state=TaskState.RUNNING, desired=TaskState.RUNNING):
     node.session.has_all_tasks = True
     node.session.known["t1"] = Task(id="t1", status=TaskStatus(state=state), desired_state=desired)
+
+
+@pytest.mark.parametrize(("seconds", "is_announced"), [(REVIEW_WAIT - 1, False), (3600, True)])
+async def test_gossip_waits_a_while_for_the_health_of_tasks(world, seconds, is_announced):
+    async def unhealthy(container_ids):
+        await asyncio.sleep(seconds)
+        return set(container_ids)
+
+    async with world.start() as networks:
+        await serving(networks)
+        networks.store.amend(networks.attachments()[0], owner=NetnsOwner.DOCKER)
+    restarted = world.restarted()
+    restarted.engine = SimpleNamespace(can_run=True, unhealthy=unhealthy)
+    assign(restarted)
+    async with gossiping(restarted):
+        assert is_backend(restarted) is is_announced
 
 
 async def test_a_task_that_still_runs_is_announced_without_a_manager(restarted):
