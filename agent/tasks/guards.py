@@ -11,7 +11,7 @@ from agent.tasks.container import ContainerLostError
 from agent.tasks.endpoints import overlays
 from agent.tasks.neighbours import may_start_beside_successor
 from agent.tasks.phase import BEFORE_CONNECTION, BLOCKED_BY_STALL, STOPPED, TaskPhase
-from agent.tasks.silence import Action, Decision, Holdup, Progress, Standing, decide
+from agent.tasks.silence import Action, Decision, Holdup, Outage, Progress, Standing, decide
 from agent.tasks.status import may_give_up
 from agent.tasks.task import ServiceTask
 from agent.tasks.timing import STALL_POLL
@@ -58,26 +58,33 @@ async def guard_silence(service_task: ServiceTask, *, is_leaving: bool = False) 
     Raises:
         ContainerLostError: the task is to be given up.
     """
-    shown = Decision(Action.WAIT)
+    is_shown = False
     async with contextlib.aclosing(service_task.container.silences()) as silences:
         async for silence in silences:
-            has_exited = service_task.holdup and service_task.holdup.progress is Progress.EXITED
+            last = service_task.holdup
             service_task.holdup = silence if isinstance(silence, Holdup) else None
             if silence is None:
-                if shown.text and not has_exited:  # The report of an exit stands until its outcome.
+                # The report of an exit stands until its outcome, or until a restart.
+                if is_shown and not (last and last.progress is Progress.EXITED):
                     service_task.reporter.report_wait("", has_process=True)
-                shown = Decision(Action.WAIT)
-            elif silence is not service_task.holdup or service_task.phase not in STOPPED:
+                is_shown = False
+            elif isinstance(silence, Outage) or service_task.phase not in STOPPED:
                 decision = decide(_standing(service_task, is_leaving=is_leaving), silence)
-                if decision.action is Action.GIVE_UP:
-                    raise ContainerLostError(decision.text, decision.reason)
-                service_task.backend.withdraw_endpoints(decision.endpoints)
-                if decision.text or shown.text:
-                    has_process = decision.action is Action.WAIT and not service_task.may_start_late
-                    service_task.reporter.report_wait(
-                        decision.text, reason=decision.reason, has_process=has_process
-                    )
-                shown = decision
+                # A plain wait leaves the status alone, which may show another cause.
+                if is_shown or decision != Decision(Action.WAIT):
+                    _act(service_task, decision)
+                is_shown = bool(decision.text)
+
+
+def _act(service_task: ServiceTask, decision: Decision) -> None:
+    if decision.action is Action.GIVE_UP:
+        raise ContainerLostError(decision.text, decision.reason)
+    service_task.backend.withdraw_endpoints(decision.endpoints)
+    service_task.reporter.report_wait(
+        decision.text,
+        reason=decision.reason,
+        has_process=decision.action is Action.WAIT and not service_task.may_start_late,
+    )
 
 
 def _standing(service_task: ServiceTask, *, is_leaving: bool) -> Standing:
