@@ -51,7 +51,7 @@ class BusyContainer:
     is_unstarted: bool
 
     def __str__(self) -> str:
-        cause = "a blocked log driver or a slow unmount"
+        cause = "a blocked log driver or a slow volume"
         if self.is_unstarted:
             cause = "a slow mount or an unreachable log collector"
         return f"the engine is busy with container {self.name}, probably because of {cause}"

@@ -71,6 +71,7 @@ class ContainerWatcher:
         self._next_look: asyncio.TimerHandle | None = None
         self._found_ended: set[str] = set()
         self._findings = Changes()
+        self._exits = Changes()
 
     def condition(self, container_id: str) -> Condition:
         """Return the condition of a container that was passed to :meth:`track` or :meth:`find`."""
@@ -122,6 +123,7 @@ class ContainerWatcher:
     def _poll(self, container_id: str) -> None:
         self._close_pidfd(container_id)
         self._polled.add(container_id)
+        self._exits.notify()
         if self._next_look is None:
             self._schedule_look()
 
@@ -140,6 +142,14 @@ class ContainerWatcher:
         """Wait for the next look that finds that a tracked process has ended."""
         await self._findings.changed()
         await self._findings.until(lambda: container_id() in self._found_ended)
+
+    async def exited(self, container_id: Callable[[], str]) -> None:
+        """Wait until a tracked process has ended. Only one with a pidfd is noticed at once."""
+        await self._exits.until(
+            lambda: (
+                container_id() in self._polled and self.condition(container_id()) is Condition.ENDED
+            )
+        )
 
     def _schedule_look(self) -> None:
         delay = seconds_to_next_poll(LOOK_INTERVAL)

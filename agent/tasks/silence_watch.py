@@ -32,6 +32,9 @@ SEARCH_INTERVAL: Final = 5.0
 NOTICE_SECONDS: Final = 12.0
 """Seconds that an engine gets to report the end of a process. A probe takes less."""
 
+MONITORED_NOTICE_SECONDS: Final = 1.0
+"""The same for a new task of an update, whose monitoring period may be about to end."""
+
 
 class SilenceWatch:
     """Follows the holdups and outages of one task, and the run of its container that they affect.
@@ -44,6 +47,7 @@ class SilenceWatch:
         self._engine = host.engine
         self._watcher = host.engine.watcher
         self._task_id = task.id
+        self._is_monitored = task.is_monitored
         self._container_id = container_id
         self._tracked_id = task.status.container.container_id if task.status.container else ""
         self._endpoints: frozenset[str] = frozenset()
@@ -90,10 +94,13 @@ class SilenceWatch:
     async def _suspicion(self) -> None:
         """Wait until the engine is busy with the container, or should have reported its exit."""
         busy = self._engine.busy
-        found_ended = self._watcher.found_ended(self._container_id)
-        if await first_of(busy.wait(self._container_id), found_ended) == 1:
+        signs = [busy.wait(self._container_id), self._watcher.found_ended(self._container_id)]
+        if self._is_monitored:
+            signs.append(self._watcher.exited(self._container_id))
+        if await first_of(*signs) != 0:
             busy.probe(self._container_id())
-            await first_of(busy.wait(self._container_id), asyncio.sleep(NOTICE_SECONDS))
+            seconds = MONITORED_NOTICE_SECONDS if self._is_monitored else NOTICE_SECONDS
+            await first_of(busy.wait(self._container_id), asyncio.sleep(seconds))
 
     async def _describe_outage(self) -> AsyncGenerator[Holdup | Outage]:
         engine = self._engine

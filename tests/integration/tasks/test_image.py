@@ -711,6 +711,18 @@ async def test_a_task_is_held_up_if_its_engine_misses_the_end_of_its_process(
     assert "its engine has not noticed" in holdup.cause
 
 
+async def test_the_exit_of_a_monitored_task_needs_no_periodic_look(engine, images, monkeypatch):
+    monkeypatch.setattr("agent.runtime.watcher.LOOK_INTERVAL", 10**9)
+    monkeypatch.setattr("agent.tasks.silence_watch.NOTICE_SECONDS", 10**9)
+    monkeypatch.setattr("agent.tasks.silence_watch.MONITORED_NOTICE_SECONDS", 0.001)
+    await images.engine.up()
+    watch, process = SilenceWatch(images, replace(task(), is_monitored=True), str), await cat()
+    await watch.note_run(Path("/"), process.pid)
+    await process.communicate(b"\n")
+    async with contextlib.aclosing(watch.follow()) as silences:
+        assert (await anext(silences)).has_ended
+
+
 @pytest.mark.parametrize("ended_with", ["engine", "host"])
 async def test_an_exit_code_of_zero_is_no_success_after_a_restart(
     engine: FakeEngine, images: ImageHost, ended_with: str
