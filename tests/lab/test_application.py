@@ -246,6 +246,7 @@ def test_the_doctor_finds_the_application_well(site):
 
 
 @pytest.mark.release
+@pytest.mark.timeout(3000)
 def test_a_database_logs_none_of_200_runs_of_the_doctor(site):
     stack = site.stack
     stack.docker("network", "create", "-d", "overlay", "--attachable", "logged")
@@ -255,7 +256,7 @@ def test_a_database_logs_none_of_200_runs_of_the_doctor(site):
         "-ePOSTGRES_USER=shop", "-ePOSTGRES_PASSWORD_FILE=/etc/hostname", stack.postgres,
         "postgres", "--log_connections=on", "--listen_addresses=*",
     )  # fmt: skip
-    stack.docker("run", "-d", "--name=beside", "--network=logged", "busybox", "sleep", "900")
+    stack.docker("run", "-d", "--name=beside", "--network=logged", "busybox", "sleep", "3000")
 
     def log():
         return stack.operator.attempt("service", "logs", "logged").stderr

@@ -389,7 +389,7 @@ def test_a_single_node_and_an_earlier_release(tmp_path):
         in_switch(lab, switch % "ip daddr 203.0.113.254 counter")
         report = Report(lab, "m1", "web")
         assert (report.passed, report.problems) == (set(TOPICS), [])
-        assert_lines(report.untested, "*from outside their node, because no other node*")
+        assert_lines(report.untested, "*from outside their node, because only one node*")
         assert "packets 0 " not in lab.run("m1", "nft", "list table inet mine").stdout
         assert "packets 0 " in in_switch(lab, "list table bridge mine")
 

@@ -137,7 +137,7 @@ def test_a_task_is_one_container_with_its_networks_ports_and_names(swarm: Swarm)
 
 
 def test_a_task_and_its_followed_log_outlast_restarts(swarm: Swarm, tmp_path: Path) -> None:
-    """Its container is restarted before, after and during a restart of its node's daemon."""
+    """First its container is restarted, then its node's daemon, then the container again."""
     lab, log = swarm.hosts.lab, tmp_path / "log"
     container = swarm.create(
         "web", "--network", "front", "--label", "overswarm.outbound=none",
@@ -148,9 +148,6 @@ def test_a_task_and_its_followed_log_outlast_restarts(swarm: Swarm, tmp_path: Pa
 
     def restart() -> None:
         swarm.docker("restart", container, host="w1")
-        await_new_run()
-
-    def await_new_run() -> None:
         pid = int(swarm.docker("inspect", "-f", "{{.State.Pid}}", container, host="w1"))
         eventually(lambda: swarm.inspect(task)["Status"]["ContainerStatus"]["PID"], pid)
         for host, port in (("m1", 8095), ("w1", 8096)):
@@ -172,12 +169,28 @@ def test_a_task_and_its_followed_log_outlast_restarts(swarm: Swarm, tmp_path: Pa
             eventually(log.read_text, "started\nstarted\n1\n2\nstarted\n")
         finally:
             follower.kill()
-    stop(lab, "w1")
-    with ThreadPoolExecutor() as pool:  # Docker waits for its network driver.
-        restarting = pool.submit(swarm.engine, "w1", "restart", container)
-        lab.start("w1")
-        assert restarting.result().stderr == ""
-    await_new_run()
+    assert swarm.docker("service", "ps", "-q", "web") == task
+
+
+@pytest.mark.release
+def test_a_container_restarts_while_its_daemon_starts(swarm: Swarm) -> None:
+    """The limit on attempts keeps the task if its keeper sees the exit."""
+    lab = swarm.hosts.lab
+    container = swarm.create(
+        "web", "--network", "front", "--label", "overswarm.outbound=none",
+        "-p", "8095:80", "-p", "mode=host,published=8096,target=80",
+        "--restart-max-attempts", "3", *WEB, host="w1",
+    )  # fmt: skip
+    task = swarm.docker("service", "ps", "-q", "web")
+    for _ in range(3):
+        stop(lab, "w1")
+        with ThreadPoolExecutor() as pool:  # Docker waits for its network driver.
+            restarting = pool.submit(swarm.engine, "w1", "restart", container)
+            lab.start("w1")
+            assert restarting.result().stderr == ""
+        for host, port in (("m1", 8095), ("w1", 8096)):
+            url = f"http://{swarm.address(host)}:{port}/"
+            swarm.hosts.until_served("m1", url, "hello from docker\n")
     assert swarm.docker("service", "ps", "-q", "web") == task
 
 
