@@ -38,7 +38,7 @@ from agent.engines.links import (
 )
 from agent.engines.plugin import NAME, Call
 from agent.networks import AttachRequest, NetnsOwner, Networks, NetworksGate
-from agent.networks.attachment import Attachment
+from agent.networks.attachment import Attachment, Exposure
 from agent.networks.expected import TaskEndpoint
 from agent.watched import wait_for
 from swarm.contract import DERIVED_MAC_OPTION, KEPT_MAC_OPTION, SHORT_ID
@@ -666,10 +666,15 @@ async def _unconnected_task(networks: Networks, network_id: str, ip: str) -> Tas
     task = expected()
     if task is None:
         return None
-    for attachment in networks.attachments(task.request.container_id):
-        if attachment.network_id == network_id:
-            return None
-    return task
+
+    def in_use() -> list[Attachment]:
+        attachments = networks.attachments(task.request.container_id)
+        return [each for each in attachments if each.network_id == network_id]
+
+    # The endpoint of a run that has ended is no longer announced, and about to be removed.
+    if all(networks.network_of(it).exposure(it.endpoint_id) is Exposure.NONE for it in in_use()):
+        await networks.store.changes.until(lambda: not in_use(), RESUME_SECONDS)
+    return None if in_use() else task
 
 
 async def _renamed(attachment: Attachment, name: str, setup: _Setup) -> str:
