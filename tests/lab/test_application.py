@@ -254,7 +254,7 @@ def test_a_database_logs_none_of_200_runs_of_the_doctor(site):
         "service", "create", "--quiet", "--name=logged", "--network=logged", "--with-registry-auth",
         "--constraint=node.hostname==w1", "-p5432:5432", "-pmode=host,published=5433,target=5432",
         "-ePOSTGRES_USER=shop", "-ePOSTGRES_PASSWORD_FILE=/etc/hostname", stack.postgres,
-        "postgres", "--log_connections=on", "--listen_addresses=*",
+        "postgres", "--log_connections=on", "--log_checkpoints=off", "--listen_addresses=*",
     )  # fmt: skip
     stack.docker("run", "-d", "--name=beside", "--network=logged", "busybox", "sleep", "3000")
 
