@@ -19,6 +19,7 @@ from agent.member import join as joining
 from agent.member.address import Addresses
 from agent.member.addressing import choose_addresses, move, with_addresses
 from agent.member.certificate import is_manager, load_credentials
+from agent.member.default_address import choose_first_addresses
 from agent.member.manager import init_config, join_config, restore_config
 from agent.member.member import Member
 from agent.member.settings import AddressOptions, InitOptions, JoinOptions, RestoreOptions
@@ -71,7 +72,7 @@ async def init(member: Member, options: InitOptions) -> InitResult:
             raise PreconditionError(ALREADY_MEMBER)
         _refuse_during_migration(member)
         options.cluster.check()
-        addresses = await choose_addresses(options)
+        addresses, warnings = await choose_first_addresses(options, member.settings.engine)
         async with _all_or_nothing(member):
             # The host has no route to a Podman network that has no running container.
             local = await on_disk(RuntimeFiles(member.settings.run_dir).local_subnets)
@@ -81,7 +82,7 @@ async def init(member: Member, options: InitOptions) -> InitResult:
             if options.spec:
                 await member.manager_client.apply_settings(options.spec)
             info = await _enter_as_manager(member, addresses)
-            return InitResult(info, await _unlock_key(member, options))
+            return InitResult(info, await _unlock_key(member, options), warnings)
 
 
 async def _unlock_key(member: Member, options: InitOptions) -> str:
@@ -104,7 +105,7 @@ async def restore(
         else:
             _refuse_during_migration(member)
             state = await asyncio.to_thread(backup.unseal, sealed, passphrase)
-        addresses = await choose_addresses(options)
+        addresses, _ = await choose_first_addresses(options, member.settings.engine)
         async with _all_or_nothing(member):
             await member.state_dir.save_backup(state)
             await member.state_dir.save_manager_config(restore_config(options, addresses))
