@@ -179,6 +179,11 @@ class Dataplane:
         return self._worker.reconciler.encryption.exhausted_key if self._worker.reconciler else None
 
     @property
+    def second_addresses(self) -> Mapping[IPAddress, IPAddress]:
+        """The second addresses from which peers may send, by their tunnel address."""
+        return self._worker.reconciler.senders.second_addresses if self._worker.reconciler else {}
+
+    @property
     def intact_networks(self) -> set[str]:
         """The ids of the networks that were in their wanted state after the last check."""
         return self._repairs.intact
@@ -216,6 +221,7 @@ class Dataplane:
     host_routes = _in_part(lambda node: node.kernel.routes)
     reserve_subnets = _in_part(lambda node: node.routes.reserve)
     set_members = _in_part(lambda node: node.senders.set_members)
+    set_second_address = _in_part(lambda node: node.senders.set_second_address)
     disable_forwarding = _in_part(lambda node: node.forwarding.disable)
     connect_mesh = _changing_paths(_of_part(lambda node: node.mesh.connect))
     task_addresses = _in_part(lambda node: node.mesh.task_addresses)

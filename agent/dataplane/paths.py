@@ -218,6 +218,7 @@ class Paths:
                 ipsec_conflict=path.has_conflict,
                 drops=tuple(sorted(trace.drops.get(vtep, ()))),
                 rejected_senders=tuple(sorted(map(str, trace.rejected))) if not result else (),
+                private_address=str(self._settings.source) if self._settings.behind_nat else "",
             )
             if result is not None:
                 facts = replace(

@@ -30,11 +30,13 @@ from agent.gossip.status import GossipMember, GossipStats, NetworkStatus, TableS
 from agent.gossip.streams import GossipStreams
 from agent.gossip.swim import security
 from agent.gossip.swim.security import GossipKey
+from agent.gossip.swim.sources import Source
 from agent.gossip.swim.transport import Packet, StreamRequest
 from agent.gossip.swim.wire import MemberState
 from swarm.errors import HostError, InvariantError, WireError
 from swarm.linux.userns import set_buffer
 from swarm.net.sockets import limit_segments
+from swarm.util.ip import IPAddress
 
 RECEIVE_BUFFER: Final = 4 << 20
 SEND_BUFFER: Final = 4 << 20  # Datagrams for an unreachable neighbour occupy it for seconds.
@@ -209,6 +211,15 @@ class Gossip:
 
     def send_direct(self, member: str, body: bytes) -> None:
         self._act(lambda: self._node.send_direct(member, body))
+
+    def find_source(
+        self, name: str, target: IPAddress, reply_to: IPAddress, found: Callable[[Source], None]
+    ) -> None:
+        """Start :meth:`SourceFinder.find` for a member, unless it has departed."""
+        swim = self._node.swim
+        member = swim.members.get(name)
+        if member is not None and not member.gone:
+            self._act(lambda: swim.sources.find(member, target, reply_to, found))
 
     # -- status ----------------------------------------------------------------------------
 

@@ -16,8 +16,9 @@ Start with ``member``, then read ``RunningMember.run``, which shows the order of
 - ``manager``, ``manager_client``: supervise and call the manager process of a manager node.
 - ``join``, ``certificate``, ``renewal``: obtain a certificate and keep it valid.
 - ``address``, ``follow``, ``addressing``: choose the node's addresses, track changes on the host,
-  and apply them.
+  and apply them. ``default_address`` reads the engine's default.
 - ``nat``: detects NAT that makes the node unreachable.
+- ``second_addresses``: finds the peers whose packets come from an address they do not advertise.
 - ``describe``, ``engine``: describe the node and its container engine to the managers.
 - ``settings``: the options of init and join.
 - ``state``, ``backup``: the node's files, and the encryption of backups.

@@ -16,6 +16,7 @@ from agent.config import Options
 from agent.dataplane import Dataplane
 from agent.gossip import LAN, LOCAL, Gossip, GossipConfig, GossipKey, MemberState, random_name
 from agent.member.parts import MEMBER_PARTS, MemberParts
+from agent.member.second_addresses import SecondAddresses
 from agent.member.state import MemberInfo, RunDirectory
 from agent.networks import LocalNetworks, esp_announcements
 from agent.session.events import (
@@ -151,6 +152,8 @@ class Gossiping:
                 group.create_task(_demote_entries(gossip, networks))
                 group.create_task(self._confirm_entries(gossip, networks))
                 group.create_task(self._follow_members(gossip, dataplane))
+                vtep = ipaddress.ip_address(addresses.data_path)
+                group.create_task(SecondAddresses(gossip, networks.by_id, dataplane, vtep).run())
                 group.create_task(started())
                 await self._session.active()
                 await self._seed_with_nodes(gossip)

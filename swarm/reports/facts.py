@@ -301,6 +301,7 @@ class ProbeFacts:
     encrypted_avoided: bool = False
     port: int = 0
     rejected_senders: tuple[str, ...] = ()
+    private_address: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

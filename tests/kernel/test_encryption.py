@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from ipaddress import ip_address
 from typing import Any
 
 import pytest
@@ -595,6 +596,32 @@ def docker_ipsec(ours: Any, theirs: Any, *, short: bool) -> str:
         f"nft add rule ip docker-overlay enc-in {rule} meta ipsec missing drop",
     ]
     return "; ".join(lines)
+
+
+def test_packets_from_a_second_address(world: Overlay, network: Any) -> None:
+    """They pass only while that address is accepted, also under the next agent."""
+    site = EncryptedNodes(world, network)
+    world.gossip()
+    second = ip_address("192.0.2.71")
+    site.b.call(packets.serve, "10.0.1.3")
+    assert site.a.call(packets.ping_until, "10.0.1.3", 6 * SLOW)
+    site.switch.sh(
+        "nft 'table bridge nat { chain c { type filter hook forward priority -200; "
+        f"iifname p1 udp dport {site.port} ip saddr set {second}; }}; }}'"
+    )
+    site.capture()
+    assert site.a.ping("10.0.1.3", timeout=0.5) == 0
+    site.two.plane.set_second_address(site.one.vtep, second)
+    assert site.a.call(packets.fetch, "10.0.1.3", 100_000) == ("10.0.1.2", 100_000)
+    site.two.stop()
+    site.two.start()
+    site.two.plane.set_keys(KEYS[:3])
+    assert site.two.plane.reconcile(site.wanted(site.two)).failed == ()
+    assert site.a.call(packets.ping_until, "10.0.1.3", 6 * SLOW)
+    assert site.two.plane.check().drift == 0
+    site.two.plane.set_second_address(site.one.vtep, None)
+    assert site.a.ping("10.0.1.3", timeout=0.5) == 0
+    assert not wire.kinds(site.frames(), site.port)[f"vxlan {SECRET}"]
 
 
 @pytest.mark.release

@@ -5,13 +5,15 @@ networks. An nftables set lists the accepted senders, and stays in effect while 
 
 The set holds the tunnel addresses of all remote endpoints and the gossip addresses of all members.
 The latter are needed because a new member's first packet may arrive before its endpoint records.
+It also holds the proven second addresses of peers (:mod:`agent.member.second_addresses`).
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
+from itertools import starmap
 
 from agent.dataplane.kernel.path_probe import PROBE_VNIS
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
@@ -37,7 +39,9 @@ from swarm.util.ip import IPAddress
 class Senders:
     """The addresses that this node accepts VXLAN packets from.
 
-    ``problem`` says why the last check could not restore the rules.
+    Attributes:
+        problem: why the last check could not restore the rules.
+        second_addresses: by tunnel address. It is replaced as a whole, so any thread may read it.
     """
 
     def __init__(
@@ -45,6 +49,7 @@ class Senders:
     ) -> None:
         self._networks = networks
         self.problem = ""
+        self.second_addresses: Mapping[IPAddress, IPAddress] = {}
         self._settings = settings
         self._runner = runner
         self._members: frozenset[IPAddress] = frozenset()
@@ -78,8 +83,26 @@ class Senders:
         self.problem = status_message(text, "check the host's firewall") if text else ""
         return result
 
-    def accept(self, vteps: Iterable[IPAddress]) -> None:
+    def set_second_address(self, vtep: IPAddress, second: IPAddress | None) -> None:
+        """Accept a peer's packets from a second address, or with None, stop that.
+
+        Raises:
+            HostError: the kernel refused.
+        """
+        if not self._runner.kernel.can_rewrite_headers():
+            raise HostError("this kernel forbids the rewriting that a second address needs")
+        others = self.second_addresses.items()
+        wanted = {peer: ip for peer, ip in others if peer != vtep and ip != second}
+        if second is not None:
+            wanted[vtep] = second
+        if self._networks:
+            self.second_addresses = wanted
+            self._restore(self._networks.vteps())
+
+    def accept(self, vteps: Collection[IPAddress]) -> None:
         """Accept packets from additional nodes. Call this before sending anything to them."""
+        if any(second in vteps for second in self.second_addresses.values()):
+            self._restore({*self._networks.vteps(), *vteps})
         missing = {
             key: item for key, item in self._elements(vteps).items() if key not in self._state
         }
@@ -125,7 +148,10 @@ class Senders:
         probes = PROBE_VNIS - {tunnel.vni for tunnel in self._foreign}
         port = self._settings.port
         version = self._settings.vtep.version
-        return tunnel_rules.table(port, version, probes.union(*self._vnis.values()), self._foreign)
+        vnis = probes.union(*self._vnis.values())
+        return tunnel_rules.table(
+            port, version, vnis, self._foreign, has_second_addresses=bool(self.second_addresses)
+        )
 
     def _update_rules(self) -> None:
         if not self._change_rules():
@@ -153,13 +179,24 @@ class Senders:
 
     def repair(self, vteps: Iterable[IPAddress]) -> CheckResult:
         """Restore the tunnel table, accepting the cluster's members and ``vteps`` as senders."""
+        if self._inherited is None:
+            previous = self._runner.kernel.observe(TUNNEL, {})
+            self._inherited = frozenset(_addresses(previous))
+            self.second_addresses = _second_addresses(previous)
+        vteps = set(vteps)
+        senders = self._inherited.union(self._members, vteps)
+        # A second address ends with its peer, and when it becomes a tunnel address itself.
+        self.second_addresses = {
+            vtep: second
+            for vtep, second in self.second_addresses.items()
+            if vtep in senders and second not in vteps
+        }
         self.follow_host()
         table = self._table()
         observed = self._runner.kernel.observe(TUNNEL, keyed([table]))
-        if self._inherited is None:
-            self._inherited = frozenset(_addresses(observed))
         before = self._state
-        self._state = keyed([table]) | self._elements(self._inherited.union(self._members, vteps))
+        self._state = keyed([table]) | self._elements(senders.union(self.second_addresses.values()))
+        self._state |= keyed(starmap(tunnel_rules.second_address, self.second_addresses.items()))
         outdated = (before.keys() & observed.keys()) - self._state.keys()  # nodes that have left
         result = self._runner.repair(TUNNEL, self._state, observed)
         if result.failures:
@@ -170,6 +207,7 @@ class Senders:
         """Remove the tunnel table, which a node without networks does not need."""
         self._state = {}
         self._vnis = {}
+        self.second_addresses = {}
         self._inherited = frozenset()
         return self._runner.repair(TUNNEL, {}, self._runner.kernel.observe(TUNNEL, {}))
 
@@ -183,7 +221,15 @@ class Senders:
         )
 
 
-def _addresses(state: ScopeState) -> Iterable[IPAddress]:
-    return (
-        ipaddress.ip_address(item.value) for item in state.values() if isinstance(item, SetElement)
-    )
+def _addresses(state: ScopeState) -> set[IPAddress]:
+    """Return the accepted senders, without the second addresses."""
+    values = (item.value for item in state.values() if isinstance(item, SetElement))
+    return set(map(ipaddress.ip_address, values)).difference(_second_addresses(state).values())
+
+
+def _second_addresses(state: ScopeState) -> dict[IPAddress, IPAddress]:
+    return {
+        ipaddress.ip_address(item.data): ipaddress.ip_address(item.value)
+        for item in state.values()
+        if isinstance(item, SetElement) and item.set == tunnel_rules.SECOND_ADDRESSES
+    }

@@ -7,6 +7,8 @@ The host's firewall and its own VXLAN tunnels share the port:
   keeps them from being mistaken for replies to a container's connection.
 - Their addresses are never translated, so a forwarded packet cannot get this host's address.
 - Senders are checked for this node's VNIs and for ESP in UDP. Other VNIs are left alone.
+- After the host's firewall, a packet from a peer's second address gets its tunnel address, by
+  which IPsec, bridged networks and probes know the peer.
 
 Compatibility with 0.3 and earlier: VNIs are listed in rules rather than in a named set, because
 0.3.0 reads every set element of this table as an address. Old versions of nft also lack a type for
@@ -16,15 +18,19 @@ such a set.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from agent.dataplane.names import TUNNEL_TABLE, TUNNEL_ZONE
 from agent.dataplane.plan.firewall import build_table
 from agent.dataplane.plan.matches import HAS_VNI, ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI, any_vni
 from agent.dataplane.plan.objects import PlannedTable, SetElement
+from agent.nft.compare import listed_elements
 from agent.nft.table import Chain
 from swarm.linux.nftables import Listing
 from swarm.util.ip import IPAddress
+
+SECOND_ADDRESSES: Final = "second-addresses"
+"""Name of the map from a peer's second address to its tunnel address."""
 
 
 class ForeignTunnel(NamedTuple):
@@ -35,7 +41,12 @@ class ForeignTunnel(NamedTuple):
 
 
 def table(
-    port: int, version: int, vnis: Collection[int], foreign: Iterable[ForeignTunnel] = ()
+    port: int,
+    version: int,
+    vnis: Collection[int],
+    foreign: Iterable[ForeignTunnel] = (),
+    *,
+    has_second_addresses: bool = False,
 ) -> PlannedTable:
     """Return the table of a node whose tunnels use this UDP port, IP version and these VNIs."""
     ip = IP[version]
@@ -73,9 +84,17 @@ def table(
             "postrouting priority -199", (f"{tunnel} snat {ip} to {ip} saddr",), "nat"
         ),
     }
-    return build_table(
-        "inet", TUNNEL_TABLE, chains, sets={"senders": f"ipv{version}_addr; counter"}
-    )
+    address = f"ipv{version}_addr"
+    sets = {"senders": f"{address}; counter"}
+    if has_second_addresses:
+        sets[SECOND_ADDRESSES] = f"{address} : {address}"
+        ours = [f"{IS_ESP_IN_UDP} udp dport {port}"]
+        if vnis:
+            ours.append(f"{HAS_VNI} udp dport {port} {any_vni(vnis)}")
+        rewrite = f"{ip} saddr set {ip} saddr map @{SECOND_ADDRESSES}"
+        rules = tuple(f"{match} {rewrite}" for match in ours)
+        chains["tunnel-address"] = Chain("input priority 400", rules)
+    return build_table("inet", TUNNEL_TABLE, chains, sets=sets)
 
 
 def _any_of(values: Iterable[object]) -> str:
@@ -87,6 +106,13 @@ def accepted_sender(ip: IPAddress) -> SetElement:
     return SetElement(family="inet", table=TUNNEL_TABLE, set="senders", value=str(ip))
 
 
+def second_address(vtep: IPAddress, second: IPAddress) -> SetElement:
+    """Return the map element that attributes the packets from ``second`` to a peer."""
+    return SetElement(
+        family="inet", table=TUNNEL_TABLE, set=SECOND_ADDRESSES, value=str(second), data=str(vtep)
+    )
+
+
 def received_bytes(tunnel_table: Listing | None) -> dict[str, int]:
     """Return the number of bytes received from each node, by address."""
     received = {}
@@ -95,4 +121,6 @@ def received_bytes(tunnel_table: Listing | None) -> dict[str, int]:
             if isinstance(entry, dict) and "counter" in entry.get("elem", {}):
                 element = entry["elem"]
                 received[element["val"]] = element["counter"]["bytes"]
+    for second, vtep in listed_elements(tunnel_table or []).get(SECOND_ADDRESSES, {}).items():
+        received[vtep] = received.get(vtep, 0) + received.pop(second, 0)
     return received

@@ -38,6 +38,7 @@ from agent.gossip.swim.members import (
     valid_address,
 )
 from agent.gossip.swim.queue import TransmitLimitedQueue, retransmit_limit
+from agent.gossip.swim.sources import SourceFinder
 from agent.gossip.swim.suspicions import Suspicions
 from agent.gossip.swim.transport import Frame, GossipTransport
 from agent.gossip.swim.wire import MemberState
@@ -137,6 +138,7 @@ class Swim:
         )
         self.members = MemberList(rng)
         self.members.add(self.me)
+        self.sources = SourceFinder(self.me, transport, timers, rng)
         self._timers = timers
         self._rng = rng
         self._rejects = rejects
@@ -229,6 +231,7 @@ class Swim:
                 self._relay_ping(message, host, port)
             case wire.Ack():
                 self._ack(message.seq_no)
+                self.sources.acknowledged(message.seq_no, host)
             case wire.Nack():
                 probe = self._probes.get(message.seq_no)
                 if probe is not None:

@@ -353,12 +353,17 @@ def judge_silence(sender: str, receiver: str, there: ProbeFacts, back: ProbeFact
 
 def _judge_rejection(node: str, peer: str, probe: ProbeFacts) -> Check:
     senders = ", ".join(probe.rejected_senders)
+    if probe.private_address:
+        condition = "all nodes share a private network"
+        host, address = node, probe.private_address
+    else:
+        address = senders if len(probe.rejected_senders) == 1 else "ADDRESS"
+        host, condition = peer, f"that address belongs to {peer} alone"
     return failed(
         "underlay",
         f"{node} gets no VXLAN packets from {peer} at {probe.vtep}, and rejects those from"
         f" {senders}, which is no member's address",
-        f"if {peer} sends from there, give both nodes data path addresses on the same side of the"
-        " NAT, with --data-path-addr",
+        f"if {condition}, run on {host}: swarm node set-address --data-path-addr {address}",
         "blocked",
     )
 

@@ -193,6 +193,7 @@ class Dataplane:
         self._ready, self._idle = asyncio.Event(), asyncio.Event()
         self._watch = StallWatch(lambda: next(iter(self._pending), None), problem_changed)
         self.liveness = SimpleNamespace(watch=bool, unreachable=lambda **_: {})
+        self.second_addresses = {}
         self.key_exchange = SimpleNamespace(error="", send=None)
         self.table_repairs = Counter()
         self.intact_networks = set()

@@ -298,6 +298,7 @@ def test_a_rejected_sender_is_named_instead_of_a_firewall():
     (check,) = problems(replace(HEALTHY, probes=probes))
     assert "m1 gets no VXLAN packets from w1 at 10.0.0.2" in check.text
     assert "rejects those from 203.0.113.2" in check.text
+    assert check.fix.endswith("run on w1: swarm node set-address --data-path-addr 203.0.113.2")
     assert "firewall" not in check.fix
 
 
