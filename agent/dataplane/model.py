@@ -224,9 +224,11 @@ class LocalEndpoint:
         mac: unicast address, unique in the network.
         addresses: the IP addresses, each with the prefix length of its subnet.
         default_route: whether the container has outbound access through this endpoint.
+        outbound_ifname: name of the interface for that in the container. Empty: ``gw0``.
         yields_route: whether an engine may add a default route, which then takes precedence.
         mesh_protocols: protocols of the ports that the routing mesh sends to this endpoint, such as
             ``tcp``.
+        may_route: whether the container is a task that can change its routes and firewall.
         names: the lower-case names by which the network's options may refer to the endpoint.
         user_sysctls: the interface's sysctls that the user has set through the engine, such as
             ``ipv6.conf.accept_dad``.
@@ -240,8 +242,10 @@ class LocalEndpoint:
     mac: str
     addresses: tuple[IPInterface, ...]
     default_route: bool = False
+    outbound_ifname: str = ""
     yields_route: bool = False
     mesh_protocols: frozenset[str] = frozenset()
+    may_route: bool = False
     names: frozenset[str] = frozenset()
     user_sysctls: frozenset[str] = frozenset()
 

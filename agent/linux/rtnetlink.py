@@ -68,7 +68,7 @@ GETROUTE = 26
 NEWNEIGH = 28
 DELNEIGH = 29
 _GETNEIGH = 30
-_NEWRULE = 32
+NEWRULE = 32
 DELRULE = 33
 _GETRULE = 34
 _SETNEIGHTBL = 67
@@ -144,11 +144,14 @@ _NDTPA_IFINDEX = 1
 _NDTPA_RETRANS_TIME = 5
 _NDTPA_MCAST_PROBES = 11
 _FRA_SRC = 2
+_FRA_IIFNAME = 3
+_FRA_GOTO = 4
 _FRA_PRIORITY = 6
 _FRA_FWMARK = 10
 _FRA_TABLE = 15
 _FRA_FWMASK = 16
 _FR_ACT_TO_TBL = 1
+_FR_ACT_GOTO = 2
 _FRA_SUPPRESS_PREFIXLEN = 14
 
 _EXISTS: Final = frozenset({errno.EEXIST})
@@ -457,10 +460,10 @@ def append_loopback_route(index: int, *, protocol: int) -> Message:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rule:
-    """A policy routing rule that selects a table by packet mark or source address.
+    """A policy routing rule that selects a table by mark, source address or inbound interface.
 
     Only the bits in ``mask`` are compared. Routes with a prefix shorter than ``min_length`` are
-    ignored.
+    ignored. With ``goto``, the table is 0, and the search continues at that priority.
     """
 
     version: int
@@ -470,10 +473,12 @@ class Rule:
     mask: int = 0
     source: IPAddress | None = None
     min_length: int = 0
+    inbound: str = ""
+    goto: int = 0
 
 
 def create_rule(rule: Rule) -> Message:
-    return Message(_NEWRULE, CREATE, _rule(rule), accepted=_EXISTS)
+    return Message(NEWRULE, CREATE, _rule(rule), accepted=_EXISTS)
 
 
 def delete_rule(rule: Rule) -> Message:
@@ -482,9 +487,14 @@ def delete_rule(rule: Rule) -> Message:
 
 def _rule(rule: Rule) -> bytes:
     length = 0 if rule.source is None else rule.source.max_prefixlen
-    body = _RTMSG.pack(FAMILY[rule.version], 0, length, 0, 0, 0, 0, _FR_ACT_TO_TBL, 0)
+    action = _FR_ACT_GOTO if rule.goto else _FR_ACT_TO_TBL
+    body = _RTMSG.pack(FAMILY[rule.version], 0, length, 0, 0, 0, 0, action, 0)
     body += attribute(_FRA_TABLE, rule.table) + attribute(_FRA_PRIORITY, rule.priority)
-    if rule.mark:
+    if rule.goto:
+        body += attribute(_FRA_GOTO, rule.goto)
+    if rule.inbound:
+        body += attribute(_FRA_IIFNAME, rule.inbound)
+    if rule.mark or rule.mask:
         body += attribute(_FRA_FWMARK, rule.mark) + attribute(_FRA_FWMASK, rule.mask)
     if rule.source is not None:
         body += attribute(_FRA_SRC, rule.source)
@@ -862,7 +872,7 @@ def parse_rule(body: bytes) -> Rule:
     source = attrs.get(_FRA_SRC)
     mark = to_int(attrs.get(_FRA_FWMARK))
     version = 4 if family == FAMILY[4] else 6
-    mask = to_int(attrs.get(_FRA_FWMASK)) if mark else 0
+    mask = to_int(attrs.get(_FRA_FWMASK))
     suppressed_length = to_int(attrs.get(_FRA_SUPPRESS_PREFIXLEN, b"\xff" * 4))
     return Rule(
         version=version,
@@ -872,6 +882,8 @@ def parse_rule(body: bytes) -> Rule:
         mask=mask,
         source=ipaddress.ip_address(source) if source else None,
         min_length=(suppressed_length + 1) % (1 << 32),
+        inbound=to_text(attrs.get(_FRA_IIFNAME)),
+        goto=to_int(attrs.get(_FRA_GOTO)),
     )
 
 

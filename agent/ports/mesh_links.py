@@ -27,9 +27,9 @@ from agent.dataplane.plan.objects import (
     host_network,
 )
 from agent.linux.rtnetlink import RT_TABLE_LOCAL, Rule
-from agent.ports.mesh_rules import HOST_ADDRESSES, LOOPBACK, NODE_MARK, SUBNET_MASK, MeshNode
+from agent.ports.mesh_rules import LOOPBACK, NODE_MARK, SUBNET_MASK, MeshNode
 from swarm.contract import MESH_DEVICE
-from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.reports.mesh import HOST_ADDRESSES, MESH_ADDRESSES
 from swarm.util.ip import IPAddress, IPNetwork
 
 _HOST: Final = {4: ip_interface((HOST_ADDRESSES[4], 30)), 6: ip_interface("fe80::6:5/64")}

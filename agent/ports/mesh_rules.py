@@ -42,7 +42,7 @@ from agent.dataplane.plan.matches import SCTP_HEARTBEAT
 from agent.nft.table import Chain, Elements, Table, with_rules
 from agent.ports.claims import MeshService, MeshTask
 from swarm.contract import MESH_DEVICE
-from swarm.reports.mesh import MESH_ADDRESSES
+from swarm.reports.mesh import HOST_ADDRESSES, MESH_ADDRESSES
 from swarm.reports.overlaps import GATEWAY_BRIDGE
 from swarm.util.ip import IPAddress, IPInterface, IPNetwork
 
@@ -53,8 +53,6 @@ NODE_MARK: Final = 0x10000
 SUBNET_MASK: Final = 0xFF000000
 """Mask for the bits of a node number that hold the index of the node's ingress subnet."""
 
-HOST_ADDRESSES: Final = {4: ip_address("169.254.6.5"), 6: ip_address("fd6f:7673:7761:726e::5")}
-"""Source NAT addresses for clients that replies could not reach, such as 127.0.0.1."""
 LOOPBACK: Final = {4: ip_address("127.0.0.1"), 6: ip_address("::1")}
 RELAY_TARGET: Final = ip_address("127.0.6.5")
 """Loopback address through which the IPv6 relay reaches address-restricted ports."""

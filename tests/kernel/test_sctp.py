@@ -68,6 +68,10 @@ def test_associations_pass_the_routing_mesh(nodes):
     task.call(sctp.serve, TARGET)
     # On the other node, this container has the task's outbound address.
     nodes.world.attach(nodes.one, nodes.net, "10.0.1.11/24", "fd00:1::11/64", out=True)
+    # Path MTU discovery in the task would cost a client on the node a retransmission timeout.
+    assert nodes.one.call(sctp.connect, "127.0.0.1", PUBLISHED) == "169.254.6.5"
+    assert_echoes(LARGE, nodes.one)
+    assert task.sh("nstat -asz IpFragFails").split()[-2] == "0"
     paths = [(ingress.client, entry, f"{entry[:-1]}9") for entry in (NEAR, FAR)]
     paths += [(ingress.client, f"::ffff:{FAR}", CLIENT)]
     for number, node in enumerate((nodes.one, nodes.two), 1):

@@ -11,8 +11,9 @@ from typing import Final
 from agent.dataplane.drivers import tuning
 from agent.dataplane.model import MIN_MTU_IPV6
 from agent.dataplane.names import MESH_PROTOCOL, OPTIONS_PROTOCOL, ROUTE_PROTOCOL
-from agent.dataplane.plan import mesh_task_rules
+from agent.dataplane.plan import mesh_task_rules, reply_rules
 from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes
+from agent.dataplane.plan.reply_rules import REPLY_TABLE
 from agent.linux import privileges
 from agent.linux.empty_namespaces import empty_namespaces
 from agent.linux.netlink import Message, attribute
@@ -27,6 +28,7 @@ from agent.linux.rtnetlink import (
     create_rule,
     delete_address,
     delete_route,
+    delete_rule,
     put_address,
     put_neighbour,
     put_route,
@@ -39,12 +41,6 @@ from swarm.errors import InvalidArgumentError, NotFoundError
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
 from swarm.util.ip import IPAddress, IPInterface, IPNetwork
-
-REPLY_TABLE: Final = 6007
-"""Routing table number and rule priority for replies to clients of the routing mesh.
-
-These replies must not follow the container's default route.
-"""
 
 OPTIONS_METRIC: Final = 10_000
 """Base metric of the routes that a network's options add to a container.
@@ -151,9 +147,10 @@ def configure(wanted: ContainerInterface, *, is_new: bool) -> None:
             requests += _route_requests(routes, entries, protocol, index, metric)
         for source, via in wanted.reply_routes:
             default = ipaddress.ip_network((bytes(len(source.packed)), 0))
+            route = partial(put_route, protocol=MESH_PROTOCOL, index=index, table=REPLY_TABLE)
             requests += [
-                put_route(default, protocol=MESH_PROTOCOL, index=index, via=via, table=REPLY_TABLE),
-                *map(create_rule, _reply_rules(source)),
+                route(default, via=via, onlink=via.version == 4),  # A task's rules may hide `via`.
+                *_reply_rule_requests(netlink, wanted, source),
             ]
         if link.up:  # An existing link may have outdated addresses.
             own = (address for link_index, address in netlink.addresses() if link_index == index)
@@ -214,24 +211,26 @@ def _has_rules(
     )
 
 
-def _reply_rules(source: IPAddress) -> Iterator[Rule]:
-    """Yield the routing rules that lead replies, and nothing else, into the routing mesh."""
-    rule = partial(Rule, version=source.version, table=REPLY_TABLE, priority=REPLY_TABLE)
-    marked = partial(rule, mask=0xFFFF_FFFF)
-    yield marked(mark=mesh_task_rules.OUTBOUND_MARK, table=RT_TABLE_MAIN, priority=REPLY_TABLE - 1)
-    yield rule(source=source)
-    if not privileges.can_rewrite_headers():
-        yield marked(mark=mesh_task_rules.REPLY_MARK)
+def _reply_rule_requests(
+    netlink: RouteSocket, wanted: ContainerInterface, source: IPAddress
+) -> list[Message]:
+    """Return the requests that create or move the reply rules of an ingress address."""
+    existing = netlink.rules(source.version)
+    use_nat = not privileges.can_rewrite_headers()
+    rules = reply_rules.wanted_rules(wanted, source, existing, use_nat=use_nat)
+    missing = [rule for rule in rules if rule not in existing]
+    outdated = reply_rules.own_rules(existing).difference(rules)
+    last_first = sorted(outdated, key=lambda rule: rule.priority, reverse=True)
+    return [*map(create_rule, missing), *map(delete_rule, last_first)]
 
 
 def _reply_routes(
     netlink: RouteSocket, wanted: ContainerInterface, index: int
 ) -> frozenset[tuple[IPAddress, IPAddress]]:
-    """Return the wanted reply routes for which both the route and its rule exist."""
+    """Return the wanted reply routes whose route exists, and whose rules are in place."""
     existing = set()
     for source, via in wanted.reply_routes:
-        rules = netlink.rules(source.version)
-        if any(rule not in rules for rule in _reply_rules(source)):
+        if _reply_rule_requests(netlink, wanted, source):
             continue
         for route in netlink.routes(source.version):
             if route.table == REPLY_TABLE and route.ifindex == index and route.via == via:
@@ -245,6 +244,7 @@ def _mesh_table(wanted: ContainerInterface) -> Table:
         wanted.addresses,
         wanted.mesh_protocols,
         use_nat=not privileges.can_rewrite_headers(),
+        may_route=wanted.may_route,
     ).definition
 
 

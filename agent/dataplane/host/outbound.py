@@ -36,7 +36,7 @@ from swarm.settings.routes import HostRoute
 from swarm.util.ip import IPAddress, IPNetwork
 
 IFNAME: Final = "gw0"
-"""Name of the outbound interface inside a container. No endpoint uses this name."""
+"""Default name of the outbound interface inside a container. No endpoint uses this name."""
 
 YIELDING_METRIC: Final = 2048
 """Metric of a default route that gives way to Docker's, which has 0 in IPv4 and 1024 in IPv6."""
@@ -355,7 +355,7 @@ class OutboundAccess:
         interface = ContainerInterface(
             ifname=name,
             netns=endpoint.netns,
-            name=IFNAME,
+            name=endpoint.outbound_ifname or IFNAME,
             mac=names.outbound_mac(endpoint.id),
             mtu=self.mtu,
             addresses=frozenset(
@@ -365,7 +365,8 @@ class OutboundAccess:
             metric=YIELDING_METRIC if endpoint.yields_route else 0,
             ipv6=len(addresses) > 1,
             gateway_mac=_SHARED_MAC if shares_mac else names.outbound_host_mac(endpoint.id),
-            is_managed=endpoint.netns not in unmanaged,
+            # A restored default route would bypass the VPN of a task that has replaced it.
+            is_managed=endpoint.netns not in unmanaged and not endpoint.may_route,
         )
         sysctls = {
             "ipv4/conf/{}/forwarding": "1",

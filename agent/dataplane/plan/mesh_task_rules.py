@@ -1,7 +1,7 @@
 """Builds the nftables table inside a task with ports in the routing mesh. Does no I/O.
 
 A routing rule sends everything from the task's ingress address back into the mesh
-(:mod:`agent.dataplane.drivers.container`). The table handles the two cases in which the source
+(:mod:`agent.dataplane.plan.reply_rules`). The table handles the cases in which the source
 address does not tell the right way:
 
 - A UDP or SCTP server that is bound to all addresses replies from that of the default route. The
@@ -9,6 +9,8 @@ address does not tell the right way:
 - A server opens a connection from the address at which it was reached, as in active FTP or TFTP.
   The mesh has no way out for it. The table gives it the route and address of an unbound socket, so
   outbound rules apply to it, too.
+- A task passes its port on with DNAT. Replies get the ingress address back only after routing, so
+  the table marks them by their connection's original destination.
 """
 
 from __future__ import annotations
@@ -31,10 +33,13 @@ SCTP_CLIENTS: Final = 1 << 20
 """Maximum number of associations with published SCTP ports that are tracked per container."""
 
 REPLY_MARK: Final = 0x6007_0000
-"""Packet mark, inside a container, of the UDP replies whose source address NAT will correct."""
+"""Packet mark, inside a container, of the replies whose source address NAT will correct."""
 
 OUTBOUND_MARK: Final = 0x6007_0001
 """Packet mark, inside a container, of the connections that it opens from its ingress address."""
+
+OWN_MARK_BIT: Final = 0x4000_0000
+"""A bit that both marks have. Packets with it are not routed by their ingress address."""
 
 _SCTP_INIT: Final = "sctp vtag 0"
 """Matches the first packet of an association, which alone has no verification tag."""
@@ -52,6 +57,10 @@ _CHAINS: Final = {
     "prerouting": Chain("prerouting priority -300"),
     "outbound": Chain("output priority -150", type="route"),
     "outbound-replies": Chain("prerouting priority -99"),
+    "translated": Chain("prerouting priority -98"),
+    "translated-forward": Chain("forward priority -300"),
+    # This follows the task's own filters, which may rely on its own marks.
+    "translated-output": Chain("output priority 200", type="route"),
     "paths": Chain("postrouting priority 0"),
     "postrouting": Chain("postrouting priority 99", type="nat"),
 }
@@ -63,6 +72,7 @@ def table(
     protocols: Collection[str],
     *,
     use_nat: bool = False,
+    may_route: bool = False,
 ) -> PlannedTable:
     """Return the table of a task, given its ingress interface and addresses.
 
@@ -72,6 +82,7 @@ def table(
         protocols: those of the task's ports in the mesh.
         use_nat: for kernels that forbid rewriting a header directly. Source NAT happens after
             routing, so :data:`REPLY_MARK` selects the route of UDP replies instead.
+        may_route: whether the task can add NAT rules of its own.
     """
     has_udp = "udp" in protocols
     has_sctp = "sctp" in protocols
@@ -85,6 +96,8 @@ def table(
         version = address.version
         client = f"ipv{version}_addr . inet_service . inet_service"
         rules += _outbound_rules(address.ip, protocols)
+        if may_route:
+            rules += _translated_rules(interface, address.ip)
         if has_udp:
             sets[f"clients{version}"] = _expiring(client, UDP_CLIENTS, UDP_CLIENT_MINUTES)
             rules += _udp_reply_rules(interface, address.ip, use_nat=use_nat)
@@ -93,6 +106,8 @@ def table(
         elif has_sctp:
             sets[f"associations{version}"] = _expiring(client, SCTP_CLIENTS, SCTP_CLIENT_MINUTES)
             rules += _sctp_reply_rules(interface, address.ip)
+    if may_route:
+        rules.append(f"translated-forward meta mark {REPLY_MARK:#x} meta mark set 0")
     if has_sctp:
         for name in ("mesh-tags", "public-tags"):
             sets[name] = _expiring("typeof sctp vtag", SCTP_CLIENTS, SCTP_CLIENT_MINUTES)
@@ -123,6 +138,19 @@ def _outbound_rules(address: IPAddress, protocols: Collection[str]) -> Iterator[
         yield f"outbound {ip} saddr {address} {match} {mark}"
     # A strict reverse path filter has to find the same route.
     yield f"outbound-replies ct status snat {ip} daddr {address} ct direction reply {mark}"
+
+
+def _translated_rules(interface: str, address: IPAddress) -> Iterator[str]:
+    """Yield the rules for the connections whose destination the task itself translates."""
+    ip = IP[address.version]
+    connection = f"ct status dnat ct original {ip} daddr {address}"
+    mark = f"meta mark set {REPLY_MARK:#x}"
+    for chain in ("translated", "translated-output"):
+        yield f"{chain} {connection} ct direction reply {mark}"
+    # A strict reverse path filter has to find the route of the replies.
+    yield f'translated iifname "{interface}" meta mark 0 {connection} {mark}'
+    # Conntrack restores the source of these replies, so their clients must not be recorded.
+    yield f"input ct status dnat {ip} daddr != {address} accept"
 
 
 def _udp_reply_rules(interface: str, address: IPAddress, *, use_nat: bool) -> Iterator[str]:

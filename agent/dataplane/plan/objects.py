@@ -256,6 +256,7 @@ class ContainerInterface(KernelObject):
         ipv6: whether it has an assigned IPv6 address.
         reply_routes: (source, next hop) of replies to clients of the routing mesh.
         mesh_protocols: the protocols of the container's ports in the routing mesh.
+        may_route: whether the container is a task that can change its routes and firewall.
         gateway_mac: MAC of the other end, for the :attr:`permanent_neighbours`.
         is_routed: whether its only neighbour is a router, for which it is tuned.
         is_managed: whether changes to it are repaired. An unmanaged interface is set up once, and
@@ -276,6 +277,7 @@ class ContainerInterface(KernelObject):
     option_routes: ContainerRoutes = frozenset()
     reply_routes: frozenset[tuple[IPAddress, IPAddress]] = frozenset()
     mesh_protocols: frozenset[str] = frozenset()
+    may_route: bool = False
     gateway_mac: str = field(default="", compare=False)
     is_routed: bool = True
     is_managed: bool = True

@@ -43,6 +43,7 @@ from agent.dataplane.plan.peers import Peers
 from agent.dataplane.plan.routed import RoutedFabric
 from agent.dataplane.plan.timeouts import TCP_SYSCTLS, UDP_SYSCTLS
 from swarm.errors import ConflictError, InvalidArgumentError, NotFoundError
+from swarm.reports.mesh import HOST_ADDRESSES
 from swarm.util.ip import IPAddress, IPNetwork
 
 _SYSCTLS: Final = (
@@ -325,11 +326,12 @@ class WantedNetwork:
             mac=endpoint.mac,
             mtu=self.mtu,
             addresses=frozenset(endpoint.addresses),
-            routes=frozenset(self.fabric.container_routes(endpoint)),
+            routes=frozenset(self._container_routes(endpoint)),
             option_routes=frozenset(gateways.container_routes(self.requested, endpoint)),
             ipv6=any(address.version == 6 for address in endpoint.addresses),
             reply_routes=frozenset(self._reply_routes(endpoint) if endpoint.mesh_protocols else ()),
             mesh_protocols=endpoint.mesh_protocols,
+            may_route=endpoint.may_route,
             gateway_mac=names.router_mac(self.requested.id),
             is_routed=self.fabric.routes_everything,
             is_managed=self.fabric.manages_interfaces,
@@ -337,6 +339,16 @@ class WantedNetwork:
         )
         yield from container_link(interface, endpoint.id, self.fabric.port_sysctls)
         yield from self.fabric.endpoint_objects(endpoint)
+
+    def _container_routes(
+        self, endpoint: LocalEndpoint
+    ) -> Iterator[tuple[IPNetwork, IPAddress | None]]:
+        yield from self.fabric.container_routes(endpoint)
+        if "sctp" in endpoint.mesh_protocols:
+            # SCTP takes its MTU from the route to the client, and a wrong one costs it a timeout.
+            # Only the clients on a node's loopback have an address that is known in advance.
+            for source, via in self._reply_routes(endpoint):
+                yield ipaddress.ip_network(HOST_ADDRESSES[source.version]), via
 
     def _reply_routes(self, endpoint: LocalEndpoint) -> Iterator[tuple[IPAddress, IPAddress]]:
         for address in endpoint.addresses:

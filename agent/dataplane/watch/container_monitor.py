@@ -35,7 +35,7 @@ from agent.linux.netlink import (
     split,
     to_int,
 )
-from agent.linux.rtnetlink import DELADDR, DELNEIGH, DELROUTE, DELRULE, NEWADDR, NEWLINK
+from agent.linux.rtnetlink import DELADDR, DELNEIGH, DELROUTE, DELRULE, NEWADDR, NEWLINK, NEWRULE
 from agent.linux.subscription import DELNSID
 from swarm.errors import SwarmError
 from swarm.linux.netns import in_new_netns, open_netns
@@ -58,7 +58,8 @@ _DELETIONS: Final = {_NFTABLES | kind for kind in (2, 5, 8, 11)}  # table, chain
 _ADDITIONS: Final = {_NFTABLES | kind for kind in (3, 6)}  # chain, rule
 _ROUTE_FILTER: Final = (
     subscription.IGNORE_OWN,
-    *subscription.accept(NEWLINK, NEWADDR, DELADDR, DELROUTE, DELNEIGH, DELRULE, DELNSID),
+    *subscription.accept(NEWLINK, NEWADDR, DELADDR, DELROUTE, DELNEIGH, DELNSID),
+    *subscription.accept(NEWRULE, DELRULE),
     *subscription.OVERWRITES,
 )
 
@@ -233,6 +234,8 @@ class ContainerMonitor:
         interfaces = self._containers.get(nsid, {}).values()
         if not interfaces or kind == DELNSID:
             return False
+        if kind == NEWRULE:  # It may precede the rules for replies.
+            return any(interface.may_route and interface.reply_routes for interface in interfaces)
         if kind == DELNEIGH:  # the kernel also expires entries that it has learned
             ip = rtnetlink.parse_neighbour(body).ip
             return any(ip in interface.permanent_neighbours for interface in interfaces)

@@ -106,7 +106,6 @@ IN_CONTAINER = (
     "nft flush ruleset",
     "nft flush table inet overswarm-replies",
     "ip link set lo down",
-    "ip rule del priority 6006",
     "ip rule del priority 6007",
     "ip route flush table 6007",
     "ip route replace default dev lo",

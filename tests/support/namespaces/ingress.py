@@ -66,14 +66,20 @@ class Ingress:
     def other(self, node: Any) -> Any:
         return self.pair.two if node is self.pair.one else self.pair.one
 
-    def task(self, node: Any, address: str, word: str, *, port: int = 8000) -> Any:
+    def task(self, node: Any, address: str, word: str, *, port: int = 8000, **options: Any) -> Any:
         """Run a task on a node, and announce it to both nodes.
 
         As with ordinary programs, its servers are bound to all addresses, and its default route
         leads elsewhere.
         """
         box = self.world.attach(
-            node, self.net, f"{address}/24", f"{six(address)}/64", out=True, mesh=PROTOCOLS
+            node,
+            self.net,
+            f"{address}/24",
+            f"{six(address)}/64",
+            out=True,
+            mesh=PROTOCOLS,
+            **options,
         )
         box.call(service_traffic.answer, "0.0.0.0", word, port)
         box.call(service_traffic.answer, "::", word, port)

@@ -260,6 +260,7 @@ class Overlay:
         ifname: str = "eth0",
         out: bool = False,
         mesh: Iterable[str] = (),
+        may_route: bool = False,
     ) -> LocalEndpoint:
         """Return an endpoint with a MAC address like Docker's; ``out``: it has outbound access."""
         serial = next(self._serials)
@@ -275,6 +276,7 @@ class Overlay:
             addresses=parsed,
             default_route=out,
             mesh_protocols=frozenset(mesh),
+            may_route=may_route,
         )
 
     def attach(
