@@ -55,6 +55,7 @@ class Feature(StrEnum):
     """Support for the tasks of ``swarm service run`` and, as a manager, for removing them."""
     LOW_VNIS = "low-vnis"
     """Support, as a manager, for storing networks with VNIs below 4096."""
+    INTERFACE_NAMES = "interface-names"
 
 
 SUPPORTED: Final = ",".join(sorted(set(Feature) - {Feature.STOP_LEASE}))

@@ -25,7 +25,6 @@ from agent.networks import Attachment, Networks, Stage
 from agent.networks.network import is_overlay
 from agent.ports.claims import Port
 from agent.ports.hostports import HostPort
-from swarm import specs
 from swarm.contract import TASK_LABEL
 from swarm.errors import PreconditionError, SwarmError
 from swarm.model import PortConfig, PublishMode, Task
@@ -41,7 +40,8 @@ from swarm.reports.facts import (
     WayOut,
 )
 from swarm.reports.packets import NOWHERE
-from swarm.settings import allowlists, devices
+from swarm.settings import allowlists
+from swarm.settings.interfaces import may_route
 from swarm.settings.one_off import origin_of
 from swarm.util.disk import DiskQueue
 from swarm.util.ip import IPAddress
@@ -51,8 +51,6 @@ ENGINE_SECONDS: Final = 3.0
 
 MAX_ADDRESSES: Final = 100
 """Maximum number of the host's addresses in a survey."""
-
-_ROUTING_CAPABILITIES: Final = frozenset({"NET_ADMIN", "ALL"})
 
 Listed = Mapping[str, Any]
 """A container as the engine lists it. It is empty if the engine has not answered."""
@@ -183,7 +181,7 @@ def _describe(networks: Networks, task: Task, container_id: str, listed: Listed)
         port_count=len(configs),
         is_on_host=is_on_host,
         is_paused=listed.get("State") == "paused",
-        may_route=_may_route(task),
+        may_route=may_route(task.spec, task.service_annotations.labels),
         way_out=_way_out(networks, task, attachments),
     )
     bridged = (own for own in attachments if local.by_id[own.network_id].overlay.l2)
@@ -273,15 +271,6 @@ def _bindings(attachments: Iterable[Attachment], listed: Listed) -> Iterator[Hos
 def _on_host_network(port: PublishedPortFacts) -> PublishedPortFacts:
     """Return a port as its clients find it if the task shares the host's namespace."""
     return port if port.in_mesh else replace(port, published=port.target)
-
-
-def _may_route(task: Task) -> bool:
-    added = specs.container_of(task.spec).capability_add
-    names = {name.upper().removeprefix("CAP_") for name in added}
-    return (
-        bool(names & _ROUTING_CAPABILITIES)
-        or devices.parse_lenient(task.service_annotations.labels).privileged
-    )
 
 
 def _way_out(networks: Networks, task: Task, attachments: Iterable[Attachment]) -> WayOut:

@@ -27,6 +27,13 @@ MAX_INTERFACES: Final = 256
 MAX_NAME: Final = 253
 """Maximum length of a DNS name, in characters."""
 
+INGRESS_INTERFACE: Final = "ingress0"
+"""The ingress interface of a task that has other overlay networks.
+
+The agent adds it to the namespace itself. An engine would put its address into ``/etc/hosts``,
+where programs look up the address that they advertise to their peers.
+"""
+
 
 class NetnsOwner(StrEnum):
     """The kind of program that created an endpoint's network namespace."""
@@ -86,6 +93,9 @@ class ServiceConfig:
             asks for that.
         named_ports: for SRV records, as ``NAME:PORT/PROTOCOL``.
         portless: a digest of the task's spec if the task listens on no port; otherwise empty.
+        may_route: the task can change its routes and firewall.
+        outbound_interface: the name of its outbound interface, if that is not ``gw0``.
+        bypasses_engine: the agent has added this endpoint to a container of an engine.
     """
 
     service_id: str = ""
@@ -103,6 +113,9 @@ class ServiceConfig:
     early: bool = False
     named_ports: tuple[str, ...] = ()
     portless: str = ""
+    may_route: bool = False
+    outbound_interface: str = ""
+    bypasses_engine: bool = False
 
     @property
     def ipv6_ports(self) -> tuple[str, ...]:
@@ -262,6 +275,15 @@ class Attachment:
         return self.container_name if self.is_identified else ""
 
     @property
+    def bypasses_engine(self) -> bool:
+        """Whether the container's engine does not know this endpoint.
+
+        Compatibility with 0.11 and earlier: they saved only the interface's name.
+        """
+        is_marked = self.service is not None and self.service.bypasses_engine
+        return is_marked or self.interface == INGRESS_INTERFACE
+
+    @property
     def sandbox(self) -> str:
         """Identifies the network namespace, even if the path to Docker's root directory changes."""
         return self.netns.rpartition("/")[2] if self.owner is NetnsOwner.DOCKER else self.netns
@@ -281,7 +303,7 @@ class Attachment:
 
     def local_endpoint(self) -> LocalEndpoint:
         """Return the endpoint for the data plane."""
-        ports = () if self.service is None else self.service.ports
+        service = self.service or ServiceConfig()
         return LocalEndpoint(
             id=self.endpoint_id,
             network_id=self.network_id,
@@ -292,7 +314,9 @@ class Attachment:
             addresses=tuple(map(ipaddress.ip_interface, self.addresses)),
             default_route=self.default_route and not self.waiting,
             yields_route=self.is_overflow,
-            mesh_protocols=frozenset(port.rpartition("/")[2] for port in ports),
+            mesh_protocols=frozenset(port.rpartition("/")[2] for port in service.ports),
+            may_route=service.may_route,
+            outbound_ifname=service.outbound_interface,
             names=self.names,
             user_sysctls=frozenset(self.user_sysctls),
         )

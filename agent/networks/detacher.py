@@ -17,7 +17,6 @@ from agent.networks.attachment import (
     NetnsOwner,
 )
 from agent.networks.container_dns import ContainerDns
-from agent.networks.expected import INGRESS_INTERFACE
 from agent.networks.local import LocalNetworks
 from agent.networks.operations import Operations, operation
 from agent.networks.store import EndpointStore
@@ -125,7 +124,7 @@ class Detacher:
             is_leaving = self._local.by_id[other.network_id].is_withdrawn(other.endpoint_id)
             if other.endpoint_id != attachment.endpoint_id and not is_leaving:
                 rest.append(other)
-        is_last = [other.interface for other in rest] == [INGRESS_INTERFACE]
+        is_last = len(rest) == 1 and rest[0].bypasses_engine
         return [attachment, *rest] if is_last else [attachment]
 
     @operation
@@ -184,7 +183,7 @@ class Detacher:
         )
         rest = self._local.attachments(attachment.container_id)
         # The engine does not know the ingress endpoint, and never detaches it.
-        if [other.interface for other in rest] == [INGRESS_INTERFACE]:
+        if len(rest) == 1 and rest[0].bypasses_engine:
             await self.detach_locked(rest[0])
         elif attachment.is_overflow and attachment.default_route:
             await self._pass_on_default_route(attachment)

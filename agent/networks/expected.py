@@ -11,19 +11,12 @@ import contextlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Self
 
 from agent.networks.allocation import allocated_addresses
-from agent.networks.attachment import AttachRequest
+from agent.networks.attachment import AttachRequest, ServiceConfig
 from agent.watched import Changes
 from swarm.model import NetworkAttachment
-
-INGRESS_INTERFACE: Final = "ingress0"
-"""The ingress interface of a task that has other overlay networks.
-
-The agent adds it to the namespace itself. An engine would put its address into ``/etc/hosts``,
-where programs look up the address that they advertise to their peers.
-"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +38,14 @@ class TaskEndpoint:
 
     @property
     def bypasses_engine(self) -> bool:
-        return self.request.interface == INGRESS_INTERFACE
+        service = self.request.service
+        return service is not None and service.bypasses_engine
+
+    def named(self, interface: str, *, outbound: str, bypasses_engine: bool = False) -> Self:
+        """Return a copy with the names of its own and the outbound interface; "" is the default."""
+        service = self.request.service or ServiceConfig()
+        service = replace(service, outbound_interface=outbound, bypasses_engine=bypasses_engine)
+        return replace(self, request=replace(self.request, interface=interface, service=service))
 
     def complete(self, request: AttachRequest) -> AttachRequest:
         """Return an engine's request with the task's aliases, DNS servers, service and labels."""

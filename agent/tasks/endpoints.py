@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
@@ -15,6 +16,7 @@ from agent.tasks.names import container_name
 from swarm.errors import InvalidArgumentError
 from swarm.model import NetworkAttachment, PublishMode, Task
 from swarm.settings.compose import container_names
+from swarm.settings.interfaces import has_docker_names
 from swarm.settings.policy import OUTBOUND
 
 MAX_NETWORKS: Final = 64
@@ -83,6 +85,8 @@ async def connect_namespace(
     for assigned in task.networks:
         if not is_overlay(assigned.network):
             overlay_network(assigned.network)  # raises the error
+    if has_docker_names(task.service_annotations.labels):
+        endpoints = _with_docker_names(endpoints)
     for endpoint in endpoints:
         request = replace(endpoint.request, netns=netns, outbound=True)
         await networks.connector.attach_task(request, task.id, endpoint.assigned)
@@ -91,3 +95,16 @@ async def connect_namespace(
     ports = spec.published_ports(task, PublishMode.HOST)
     if ports:
         await networks.ports.publish(endpoints[0].request.container_id, ports)
+
+
+def _with_docker_names(endpoints: Sequence[TaskEndpoint]) -> list[TaskEndpoint]:
+    """Number the interfaces, with the way out after the first network that is not internal."""
+    names = (f"eth{index}" for index in itertools.count())
+    outbound = ""
+    named = []
+    for endpoint in endpoints:
+        name = next(names)
+        if not outbound and not endpoint.assigned.network.spec.internal:
+            outbound = next(names)
+        named.append(endpoint.named(name, outbound=outbound))
+    return named

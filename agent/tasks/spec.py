@@ -26,6 +26,7 @@ from swarm.docker.task_templates import task_name
 from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.model import NetworkAttachment, PortConfig, PublishMode, Task
 from swarm.settings import addressing, balancing
+from swarm.settings.interfaces import may_route
 from swarm.util.ip import IPNetwork, parse_interface
 
 MAX_PAYLOAD: Final = 512 * 1024
@@ -204,6 +205,7 @@ def service_config(task: Task, assigned: NetworkAttachment) -> ServiceConfig:
         weight=options.weight,
         sticky=options.sticky,
         prefer_local=options.prefer_local,
+        may_route=may_route(task.spec, task.service_annotations.labels),
     )
 
 

@@ -18,8 +18,8 @@ from urllib.parse import quote
 from agent.engines.detect import TASK_OPTION
 from agent.networks import Networks
 from agent.networks.allocation import allocated_addresses
-from agent.networks.attachment import mac_of
-from agent.networks.expected import INGRESS_INTERFACE, TaskEndpoint
+from agent.networks.attachment import INGRESS_INTERFACE, mac_of
+from agent.networks.expected import TaskEndpoint
 from agent.networks.network import is_overlay, overlay_network
 from agent.tasks import endpoints, spec
 from agent.tasks.host import ImageHost
@@ -30,6 +30,7 @@ from swarm.docker.client import EngineError
 from swarm.errors import DeadlineError
 from swarm.linux.netns import NetnsDirectory
 from swarm.model import NetworkAttachment, PublishMode, Task
+from swarm.settings.interfaces import has_docker_names
 from swarm.settings.policy import OUTBOUND
 from swarm.util.ip import parse_interface
 
@@ -215,12 +216,29 @@ class Wiring:
     def _for_engine(
         self, endpoint: TaskEndpoint, gateway: NetworkAttachment | None
     ) -> TaskEndpoint:
-        request = replace(
-            endpoint.request,
-            outbound=endpoint.assigned is gateway,
-            interface=INGRESS_INTERFACE if endpoint.assigned is self._bypassed else "",
-        )
+        ingress, outbound = self._added_names
+        is_added = endpoint.assigned is self._bypassed
+        name = ingress if is_added else ""
+        endpoint = endpoint.named(name, outbound=outbound, bypasses_engine=is_added)
+        request = replace(endpoint.request, outbound=endpoint.assigned is gateway)
         return replace(endpoint, request=request)
+
+    @property
+    def _added_names(self) -> tuple[str, str]:
+        """The names of the ingress and the outbound interface, if the agent adds them.
+
+        Docker Swarm connects networks in random order, and the way out after the first one that
+        is not internal. The engine does not see our names, so they follow all of its own.
+        """
+        if not has_docker_names(self._task.service_annotations.labels):
+            return INGRESS_INTERFACE, ""
+        taken = len(self._through_engine)
+        if self.is_adopted:  # Engines before 28 do not reuse the numbers of former interfaces.
+            taken += len(self._task.networks) + 1
+        first, second = f"eth{taken}", f"eth{taken + 1}"
+        if self._bypassed and self._gateway is self._bypassed:
+            return first, second
+        return second, first
 
     async def _settled(self, container_id: str) -> None:
         def is_settled() -> bool:

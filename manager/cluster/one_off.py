@@ -38,14 +38,14 @@ from swarm.model import (
 from swarm.presence import meaning_of
 from swarm.reports.writers import SECOND_WRITER, inherited_data
 from swarm.scheduler.constraints import satisfies
-from swarm.settings import balancing, devices
+from swarm.settings import balancing, devices, interfaces
 from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_local_data
 from swarm.settings.one_off import ONE_OFF_LABEL, Origin, origin_of
 from swarm.settings.policy import OUTBOUND
 from swarm.settings.stop_grace import stop_grace_of
 
-_KEPT_LABELS: Final = frozenset({devices.DEVICES, devices.PRIVILEGED, OUTBOUND})
+_KEPT_LABELS: Final = frozenset({devices.DEVICES, devices.PRIVILEGED, OUTBOUND, interfaces.NAMES})
 """The labels of a service that decide what its containers may do."""
 
 _SUFFIX_LENGTH: Final = 8

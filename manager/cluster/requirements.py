@@ -27,6 +27,7 @@ from swarm.contract import REFUSED_PREFIX, STICKY_LABEL
 from swarm.errors import PreconditionError
 from swarm.features import Feature
 from swarm.model import NetworkSpec, Node, NodeDescription, NodeRole, ServiceSpec
+from swarm.settings import interfaces
 from swarm.settings.allowlists import range_keys
 from swarm.settings.devices import PRIVILEGED
 from swarm.settings.label_values import boolean_of
@@ -52,10 +53,16 @@ def _port_ranges(spec: ServiceSpec) -> Iterator[Requirement]:
         yield Feature.PORT_RANGES, f"label {key}"
 
 
+def _interface_names(spec: ServiceSpec) -> Iterator[Requirement]:
+    if interfaces.has_docker_names(spec.annotations.labels):
+        yield Feature.INTERFACE_NAMES, f"label {interfaces.NAMES}"
+
+
 _OF_SERVICES: Final[tuple[Callable[[ServiceSpec], Iterable[Requirement]], ...]] = (
     service_addressing.requirements,
     allowlists.requirements,
     _port_ranges,
+    _interface_names,
     _boolean_spellings,
     devices.requirements,
     homes.requirements,
@@ -196,8 +203,10 @@ def _is_exempt(
     """Return whether a spec works on a node even if the node does not report ``feature``.
 
     This holds for fixed IPv4 addresses on Docker engines. They use whichever address the managers
-    allocate, and never become managers themselves.
+    allocate, and never become managers themselves. Their interfaces always have Docker's names.
     """
+    if feature is Feature.INTERFACE_NAMES:
+        return not runs_own_agent(description)
     return (
         feature is Feature.FIXED_ADDRESSES
         and isinstance(spec, ServiceSpec)

@@ -46,7 +46,7 @@ from swarm.model import (
     UpdateStatus,
     Version,
 )
-from swarm.settings import devices
+from swarm.settings import devices, interfaces
 from swarm.settings.policy import STACK_LABEL
 from swarm.settings.port_restrictions import keep_restrictions
 
@@ -201,7 +201,8 @@ def leave_to_external_scheduler(tx: Transaction, service: Service) -> None:
 def _for_tasks(spec: ServiceSpec) -> object:
     """Return the parts of a spec that its tasks depend on."""
     access = devices.parse_lenient(spec.annotations.labels)
-    return spec.task, spec.endpoint, access, addressing_of(spec), is_limited(spec)
+    names = interfaces.has_docker_names(spec.annotations.labels)
+    return spec.task, spec.endpoint, access, names, addressing_of(spec), is_limited(spec)
 
 
 def _has_only_new_files(service: Service) -> bool:

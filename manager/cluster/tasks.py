@@ -38,6 +38,7 @@ from swarm.model import (
     NetworkAttachmentSpec,
     Node,
     Service,
+    ServiceSpec,
     Task,
     TaskReason,
     TaskSpec,
@@ -47,6 +48,7 @@ from swarm.model import (
 )
 from swarm.presence import is_down_with_keeper, meaning_of
 from swarm.scheduler.constraints import satisfies
+from swarm.settings import interfaces
 from swarm.specs import container_of
 from swarm.util.caching import bytes_cache
 
@@ -237,7 +239,7 @@ def is_current(service: Service, task: Task, node: Node | None = None) -> bool:
         return True
     if not has_addressing(service.spec, task) or escapes_limits(service.spec, task):
         return False
-    if not has_access(service.spec, task):
+    if not has_access(service.spec, task) or not _has_interface_names(service.spec, task):
         return False
     if task.endpoint is not None and task.endpoint.spec != service.spec.endpoint:
         default = EndpointSpec()
@@ -301,3 +303,8 @@ def _overlay_node(tx: Transaction, node_id: str) -> Node:
     if not has_overlay_driver(node.description):
         raise PreconditionError(f"node {node_id} has no overlay network driver")
     return node
+
+
+def _has_interface_names(spec: ServiceSpec, task: Task) -> bool:
+    wanted = interfaces.has_docker_names(spec.annotations.labels)
+    return wanted == interfaces.has_docker_names(task.service_annotations.labels)

@@ -69,7 +69,7 @@ from swarm.model import (
     Version,
 )
 from swarm.reports.migration import Code
-from swarm.settings import policy
+from swarm.settings import interfaces, policy
 
 _MESSAGES: Final[dict[TableId, Any]] = {
     TableId.CLUSTER: objects_pb2.Cluster,
@@ -161,6 +161,7 @@ class _Conversion:
         self._add_tasks()
         for service in self._view.services.all():
             self._check_progress(service)
+            self._note_interface_names(service)
             if service.id not in self._refused:
                 self._try_update(service)
                 self._note_history(service)
@@ -475,6 +476,21 @@ class _Conversion:
         else:
             return
         self._add_finding(code, "service", service.id, name, problem, advice)
+
+    def _note_interface_names(self, service: Service) -> None:
+        """Warn of a service whose own firewall may miss the interfaces that get other names."""
+        name, labels = service.spec.annotations.name, service.spec.annotations.labels
+        if interfaces.NAMES in labels or not interfaces.may_route(service.spec.task, labels):
+            return
+        self._add_finding(
+            Code.DIFFERENT,
+            "service",
+            service.id,
+            name,
+            "it has NET_ADMIN, and its tasks may get interfaces named ingress0 and gw0",
+            "if its own firewall or routes rely on names such as eth+: docker service update"
+            f" --force --label-add {interfaces.NAMES}=docker {name}",
+        )
 
     def _try_update(self, service: Service) -> None:
         """Warn if the managers would refuse to deploy a service again as it is."""

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+
+from swarm.settings.interfaces import has_net_admin
+
+__all__ = ["NetworkChoice", "has_net_admin"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,18 +27,3 @@ class NetworkChoice:
     admins: Mapping[str, tuple[str, ...]] | None = field(default=None, hash=False)
     is_final: bool = False
     defaults: Mapping[str, str] = field(default_factory=dict, hash=False)
-
-
-def has_net_admin(added: Iterable[str], dropped: Iterable[str]) -> bool:
-    """Return whether a container's ``--cap-add`` and ``--cap-drop`` leave it with ``NET_ADMIN``.
-
-    Source: ``TweakCapabilities`` in Docker's ``oci/caps/utils.go``.
-    """
-    names = _canonical(added)
-    if "ALL" in names:
-        return "NET_ADMIN" not in _canonical(dropped)
-    return "NET_ADMIN" in names
-
-
-def _canonical(capabilities: Iterable[str]) -> set[str]:
-    return {name.strip().upper().removeprefix("CAP_") for name in capabilities}

@@ -23,6 +23,7 @@ from swarm.settings import (
     compose,
     cron,
     devices,
+    interfaces,
     network_options,
     policy,
     port_moves,
@@ -205,6 +206,14 @@ LABELS: Final = (
         change=Change.REPLACES_TASKS,
         values="boolean",
         meaning="runs privileged tasks on the nodes that allow them",
+    ),
+    Label(
+        key=interfaces.NAMES,
+        parse=interfaces.check_names,
+        is_setting=interfaces.is_setting,
+        change=Change.REPLACES_TASKS,
+        values="`docker`, `default`",
+        meaning="`docker` names all of a task's interfaces `ethN`, also `ingress0` and `gw0`",
     ),
     Label(
         key=compose.HEALTH,

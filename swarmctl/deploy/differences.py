@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 from swarm.docker.convert import Json
+from swarm.settings import interfaces
 from swarmctl.deploy.container import split_entry
 from swarmctl.deploy.files import KINDS
 from swarmctl.deploy.model import Project, Report
@@ -34,6 +35,19 @@ def describe_service(project: Project, key: str) -> Iterator[str]:
             settings = entry.keys() & {"uid", "gid", "mode"}
             if settings and "file" in project.config[f"{kind}s"][source]:
                 yield f"the {kind} {source} gets its {listed(settings)}, which Compose ignores"
+    yield from _describe_interfaces(project, service)
+
+
+def _describe_interfaces(project: Project, service: Json) -> Iterator[str]:
+    """Yield what a service with its own routes or firewall must know about its interfaces."""
+    is_admin = interfaces.has_net_admin(service.get("cap_add", ()), service.get("cap_drop", ()))
+    if not (is_admin or service.get("privileged")) or not service.get("networks"):
+        return
+    networks = [project.config.get("networks", {}).get(name, {}) for name in service["networks"]]
+    if not all(network.get("internal") for network in networks):
+        yield "on an overlay network, eth0 is no longer the way out: use eth+ in its own rules"
+    if not interfaces.has_docker_names(project.labels_of(service.get("deploy", {}))):
+        yield f"for eth+ to match all interfaces, add {interfaces.NAMES}=docker to deploy.labels"
 
 
 def describe_project(project: Project) -> Iterator[str]:

@@ -90,6 +90,7 @@ GATES = {
     "overswarm.vip": Gate(service, "10.5.0.50", Feature.FIXED_ADDRESSES),
     "overswarm.address": Gate(service, "10.5.0.60", Feature.FIXED_ADDRESSES, suffix=".1"),
     "overswarm.discovery": Gate(service, "early", Feature.TASK_NAMES),
+    "overswarm.interface-names": Gate(service, "docker", Feature.INTERFACE_NAMES),
     "overswarm.srv": Gate(service, "80", Feature.TASK_NAMES, suffix=".http"),
     "overswarm.sticky": Gate(service, "true", Feature.SCHEDULING, on_workers=False),
     "overswarm.devices": Gate(service, "/dev/fuse", Feature.SCHEDULING, on_workers=False),

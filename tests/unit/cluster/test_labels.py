@@ -99,6 +99,7 @@ def test_the_table_says_which_labels_replace_tasks(label):
         "UTC",
         "1h",
         "strict",
+        "docker",
     )
     value = next(
         value

@@ -238,3 +238,17 @@ def test_links_that_give_two_services_one_name_get_a_warning(cluster, network, w
         tests={"networks": {network: None}, "links": ["scratch:db"]},
     )
     assert ("the name db leads to any of live" in shown(stack, cluster)) is warns
+
+
+def test_a_service_with_net_admin_learns_of_its_interfaces(cluster):
+    def notes(*, internal=False, **settings):
+        networks = {"net": {"name": "net", "internal": internal}}
+        stack = deploy(cluster, networks=networks, vpn={"networks": {"net": None}, **settings})
+        text = shown(stack, cluster)
+        return "eth0 is no longer the way out" in text, "interface-names=docker" in text
+
+    labelled = {"labels": {"overswarm.interface-names": "docker"}}
+    assert notes(cap_add=["NET_RAW"]) == (False, False)
+    assert notes(cap_add=["NET_ADMIN"]) == (True, True)
+    assert notes(cap_add=["ALL"], deploy=labelled) == (True, False)
+    assert notes(cap_add=["NET_ADMIN"], internal=True) == (False, True)

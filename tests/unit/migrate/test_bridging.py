@@ -33,6 +33,7 @@ def lan(options=None, labels=None, **spec):
 def vpn():
     made = service("vpn", "lan")
     made.spec.task.container.capability_add.append("CAP_NET_ADMIN")
+    made.spec.annotations.labels["overswarm.interface-names"] = "docker"
     return made
 
 
@@ -177,3 +178,11 @@ def test_choices_that_cannot_be_honoured_are_refused():
     for choice in (NetworkChoice(bridged=("other",)), NetworkChoice(routed=("found",))):
         with pytest.raises(PreconditionError, match="too late"):
             bridging.require_unchanged(choice, plan)
+
+
+def test_a_service_with_net_admin_is_told_of_the_label_for_interface_names():
+    advice = "--label-add overswarm.interface-names=docker vpn"
+    unlabelled = vpn()
+    unlabelled.spec.annotations.labels.clear()
+    assert advice in outcome(lan(), unlabelled)[1]
+    assert advice not in outcome(lan(), vpn())[1] + outcome(lan(), service("vpn", "lan"))[1]

@@ -17,6 +17,7 @@ from swarm import contract, model
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.release import version
 from swarm.settings import devices
+from swarm.settings.interfaces import has_docker_names
 from swarm.settings.labels import SETTINGS, Change, Place, find
 
 YEARLY = {contract.SCHEDULE_LABEL: "0 0 1 1 *"}
@@ -124,6 +125,10 @@ SERVICES = {
     "grace": (lambda w: task_spec.balancing_options(sent(w)).grace, {"0": 0, "9": 9, None: None}),
     "devices": (lambda w: len(access(w).devices), {"/dev/a": 1, "/dev/a,/dev/b": 2, None: 0}),
     "privileged": (lambda w: access(w).privileged, {"true": True, None: False}),
+    "interface-names": (
+        lambda w: has_docker_names(sent(w).service_annotations.labels),
+        {"docker": True, None: False},
+    ),
     "publish": (published, {"10.9.0.0/16": "10.9.0.0/16:8080:80/tcp", None: "8080:80/tcp"}),
     "clients.8080": (clients, {"10.9.0.1": "10.9.0.1", "none": "none", None: "any"}),
     "vip": (lambda w: backend(w).virtual_ips, {ip: (ip,) for ip in ("10.1.0.50", "10.1.0.150")}),
