@@ -71,7 +71,7 @@ class Reconciler:
         self.runner = runner = PlanRunner(kernel)
         self.networks = networks = WantedNetworks()
         self.inherited = Inherited()
-        self.forwarding = ForwardingControl(runner)
+        self.forwarding = ForwardingControl(runner, settings.run_dir)
         self.outbound = OutboundAccess(
             settings, runner, self.forwarding, networks.unmanaged_containers
         )

@@ -166,9 +166,9 @@ class Repairs:
         return new_routes or new_underlay
 
     async def _has_other_bridges(self) -> bool:
-        """Return whether the isolation of Docker's bridges may have to follow the host's links."""
+        """Return whether the rules for forwarding may have to follow the host's bridges."""
         try:
-            return await self._worker.call(lambda node: node.forwarding.isolation.is_outdated())
+            return await self._worker.call(lambda node: node.forwarding.is_outdated())
         except SwarmError:
             return True  # The update reports the error.
 
@@ -300,10 +300,10 @@ class Repairs:
             steps.append(await self._check(lambda node: node.encryption.check(time.monotonic())))
         if Topic.ANYTHING in topics:
             steps.append(await self._check_place(HOST))
-        elif Topic.FORWARDING in topics:
+        elif Topic.FORWARDING in topics or (
+            Topic.CONFIGURATION in topics and await self._has_other_bridges()
+        ):
             steps.append(await self._check(lambda node: node.forwarding.repair()))
-        elif Topic.CONFIGURATION in topics and await self._has_other_bridges():
-            steps.append(await self._check(lambda node: node.forwarding.isolation.update()))
         if Topic.TUNNELS in topics:
             steps.append(await self._check(lambda node: node.senders.follow_host()))
         places: set[Place] = {*suspects.networks, *suspects.containers}

@@ -16,22 +16,37 @@ from typing import Final
 from agent.linux import sysctl
 from swarm.errors import HostError
 
-_SYSCTLS: Final = {4: "net/ipv4/ip_forward", 6: "net/ipv6/conf/all/forwarding"}
+SYSCTLS: Final = {4: "net/ipv4/ip_forward", 6: "net/ipv6/conf/all/forwarding"}
+
+RESTRICTED: Final = "2377"
+"""The value of a forwarding sysctl while only the agent needs forwarding.
+
+The kernel forwards with any value but 0. Docker and other programs compare it with 1, so they
+still act as if they were the first to turn forwarding on.
+"""
 
 
 def is_enabled(version: int) -> bool:
     """Return whether the host forwards packets of an IP version."""
-    return sysctl.read(_SYSCTLS[version]) not in {"0", None}
+    return sysctl.read(SYSCTLS[version]) not in {"0", None}
 
 
-def enable(version: int, *, on: bool = True) -> None:
-    """Enable or disable forwarding of an IP version.
+def is_restricted(version: int) -> bool:
+    """Return whether the agent has enabled forwarding, and no other program has done so since."""
+    return sysctl.read(SYSCTLS[version]) == RESTRICTED
+
+
+def enable(version: int, *, on: bool = True, restricted: bool = False) -> None:
+    """Enable or disable forwarding of an IP version, unless another program has just done that.
 
     Raises:
         HostError: the kernel refused.
     """
+    if is_enabled(version) == on:
+        return
+    setting = RESTRICTED if on and restricted else str(int(on))
     if version == 4:
-        sysctl.write(_SYSCTLS[4], str(int(on)))
+        sysctl.write(SYSCTLS[4], setting)
         return
     directory = "net/ipv6/conf"
     with sysctl.IpSysctls() as sysctls:
@@ -46,7 +61,7 @@ def enable(version: int, *, on: bool = True) -> None:
         for path in listening:
             sysctls.write(path, "2")
         try:
-            sysctls.write(_SYSCTLS[6], str(int(on)))
+            sysctls.write(SYSCTLS[6], setting)
         finally:
             for path, value in (before | dict.fromkeys(listening, "1")).items():
                 with contextlib.suppress(HostError):  # the interface no longer exists

@@ -1,20 +1,29 @@
 """Lets the host forward container traffic alongside its other firewalls.
 
-A host that did not forward before must not become a router, so all forwarded packets except ours
-are dropped. Bridges that appear later are exempt, because they belong to container engines and
-virtual machines, which expect forwarding. They may send packets, and receive replies and
-connections to published ports.
+Whether the host routes for others must not depend on the agent. If forwarding is off, the agent
+turns it on with a value of its own (:data:`~agent.dataplane.drivers.forwarding.RESTRICTED`), and
+drops all forwarded packets except ours. Once the operator, Docker or another program writes 1, the
+table goes away, and the host is as it would be had they come first.
+
+The bridges of engines and virtual machines are exempt, as are all that appear while no agent runs.
+They may send packets, and receive replies and connections to published ports.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
 
 import structlog
 
 from agent.dataplane.drivers import firewalld, iptables
+from agent.dataplane.drivers.forwarding import SYSCTLS
+from agent.dataplane.host import compat_forwarding
 from agent.dataplane.host.bridge_isolation import BridgeIsolation
+from agent.dataplane.host.compat_forwarding import InheritedClosure
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
+from agent.dataplane.names import FORWARD_TABLE, HOST_SCOPE
 from agent.dataplane.plan import firewall
 from agent.dataplane.plan.objects import (
     FORWARDING,
@@ -22,13 +31,13 @@ from agent.dataplane.plan.objects import (
     HostForwarding,
     KernelObject,
     Key,
-    PlannedTable,
     ScopeState,
-    SetElement,
     TrustedInterface,
     keyed,
 )
 from swarm.errors import SwarmError
+from swarm.linux.interface_names import is_guest_interface
+from swarm.reports.problems import Problem
 
 log = structlog.get_logger(component="agent.dataplane")
 
@@ -36,13 +45,14 @@ log = structlog.get_logger(component="agent.dataplane")
 class ForwardingControl:
     """Switches the host's forwarding on and off."""
 
-    def __init__(self, runner: PlanRunner) -> None:
+    def __init__(self, runner: PlanRunner, run_dir: Path | None = None) -> None:
         self._runner = runner
+        self._run_dir = run_dir
         self.isolation = BridgeIsolation(runner)
         self._versions: frozenset[int] = frozenset()
-        # IP versions that the host did not forward before, and the bridges that it had then.
-        self._closed: frozenset[int] = frozenset()
-        self._bridges: frozenset[str] = frozenset()
+        self._shared: set[int] = set()  # IP versions for which others have turned forwarding on
+        self._inherited = InheritedClosure()
+        self._bridges: frozenset[str] | None = None  # the host's own, if the table lists them
 
     def enable(self, versions: Collection[int]) -> None:
         """Enable forwarding of container traffic for the given IP versions.
@@ -53,13 +63,9 @@ class ForwardingControl:
         if self._versions.issuperset(versions):
             return
         kernel = self._runner.kernel
-        before = self._versions, self._closed, self._bridges
+        before = self._versions
         if not self._versions:
             self._recall()
-        closed = {version for version in versions if not kernel.forwards(version)}
-        if closed and not self._closed:
-            self._bridges = kernel.bridges()
-        self._closed |= closed
         self._versions |= frozenset(versions)
         wanted = self.objects()
         own, others = _split(wanted)
@@ -67,14 +73,14 @@ class ForwardingControl:
             observed_own, observed_others = _split(kernel.observe(FORWARDING, wanted))
             self._runner.apply(FORWARDING, own, observed_own)
         except SwarmError:
-            self._versions, self._closed, self._bridges = before
+            self._versions = before
             raise
         # An error in another firewall must not block containers. The next check reports it.
         self._runner.repair(FORWARDING, others, observed_others)
         self.isolation.update()
 
     def disable(self) -> None:
-        """Restore the original forwarding setting, unless our links or newer bridges need it."""
+        """Restore the original forwarding setting, unless our links or others need it."""
         kernel = self._runner.kernel
         if kernel.needs_forwarding():
             return
@@ -83,15 +89,20 @@ class ForwardingControl:
         wanted = self.objects()
         # Even if the kernel refuses below, the next `enable` must start again.
         self._versions = frozenset()
+        self._bridges = None
         observed = kernel.observe(FORWARDING, wanted)
-        if kernel.bridges() - self._bridges:
+        inherited = self._inherited
+        is_needed = inherited.versions and kernel.bridges().difference(inherited.bridges)
+        if is_needed:
             _, in_other_firewalls = _split(observed)
             removed: list[KernelObject] = list(in_other_firewalls.values())
         else:
             removed = [item for item in observed.values() if not isinstance(item, HostForwarding)]
-            removed += [HostForwarding(version=version) for version in self._closed]
+            removed += [HostForwarding(version=version) for version in self._closed()]
         failures = self.isolation.update(is_needed=False).failures
         self._runner.apply(FORWARDING, {}, keyed(removed))
+        if inherited.versions and not is_needed:
+            compat_forwarding.forget(self._run_dir)
         if failures:
             log.warning("isolation.not_removed", reason=failures[0])
 
@@ -104,24 +115,73 @@ class ForwardingControl:
         """Check and repair the host's forwarding settings and firewall rules."""
         if not self._versions:
             return CheckResult()
+        before = set(self._shared), self._bridges
         wanted = self.objects()
         observed = self._runner.kernel.observe(FORWARDING, wanted)
-        return self._runner.repair(FORWARDING, wanted, observed) + self.isolation.update()
+        result = self._runner.repair(FORWARDING, wanted, observed)
+        if before != (self._shared, self._bridges):  # Following the host is no drift.
+            result = replace(result, drift=0)
+        return result + self.isolation.update()
+
+    def is_outdated(self) -> bool:
+        """Return whether the rules depend on the host's bridges, and those have changed."""
+        has_others = self._bridges is not None and self._bridges != self._own_bridges()
+        return has_others or self.isolation.is_outdated()
+
+    def warnings(self) -> tuple[Problem, ...]:
+        """Return a problem for each IP version in which our table has dropped others' packets."""
+        listing = self._runner.kernel.run(
+            HOST_SCOPE, lambda nft: nft.list_table("inet", FORWARD_TABLE)
+        )
+        problems = []
+        for version in sorted(firewall.dropping_versions(listing or [])):
+            setting = SYSCTLS[version].replace("/", ".")
+            apply = "reboot" if version in self._inherited.versions else "run 'sysctl --system'"
+            problem = Problem(
+                text=f"forwarding is on only for containers, so the table {FORWARD_TABLE} has"
+                f" dropped other IPv{version} packets",
+                remedy=f"if this host should route, set {setting}=1 in /etc/sysctl.d, and {apply}",
+            )
+            problems.append(problem)
+        return tuple(problems)
 
     def _recall(self) -> None:
-        """Recover the host's original forwarding state from our nftables table."""
-        observed = self._runner.kernel.observe(FORWARDING, {}).values()
-        self._closed = frozenset()
-        for item in observed:
-            if isinstance(item, PlannedTable):
-                self._closed |= frozenset(firewall.closed_versions(item.definition.chains))
-        self._bridges = frozenset(item.value for item in observed if isinstance(item, SetElement))
+        observed = self._runner.kernel.observe(FORWARDING, {})
+        self._inherited = compat_forwarding.recall(observed, self._run_dir)
+        self._shared.clear()
+        versions = self._inherited.versions
+        if versions and not any(map(self._runner.kernel.forwards_for_others, versions)):
+            self._inherited = InheritedClosure()  # The table is from a saved ruleset.
+            compat_forwarding.forget(self._run_dir)
+
+    def _closed(self) -> set[int]:
+        """Return the IP versions that the host forwards, or is about to, only for the agent.
+
+        A version stays shared if forwarding is switched off again, because engines rely on it.
+        """
+        kernel = self._runner.kernel
+        self._shared.update(filter(kernel.forwards_for_others, SYSCTLS))
+        forwarded = {*self._versions, *filter(kernel.forwards, SYSCTLS)}
+        return (forwarded - self._shared).union(self._inherited.versions)
+
+    def _own_bridges(self) -> frozenset[str]:
+        """Return the bridges that lead to other hosts, and that a rule can name."""
+        if self._inherited.versions:
+            return frozenset(self._inherited.bridges)
+        bridges = self._runner.kernel.bridges()
+        return frozenset(name for name in bridges if not (is_guest_interface(name) or '"' in name))
 
     def objects(self) -> dict[Key, KernelObject]:
-        wanted: list[KernelObject] = [HostForwarding(version=version) for version in self._versions]
-        if self._closed:
-            wanted.append(firewall.closed_table(self._closed))
-            wanted += map(firewall.earlier_bridge, self._bridges)
+        closed = self._closed()
+        wanted: list[KernelObject] = [
+            HostForwarding(version=version, is_restricted=version not in self._shared)
+            for version in self._versions
+        ]
+        self._bridges = self._own_bridges() if closed else None
+        if self._bridges is not None:
+            inherited = self._inherited.versions
+            wanted.append(firewall.closed_table(closed, self._bridges, inherited=inherited))
+            wanted += map(firewall.own_bridge, self._bridges)
         is_ambiguous = self._runner.kernel.shares_outbound_prefix()
         matches = iptables.EXACT_MATCHES if is_ambiguous else iptables.MATCHES
         for version in self._versions:

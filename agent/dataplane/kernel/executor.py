@@ -195,7 +195,9 @@ def _execute(operation: Operation, netlink: RouteSocket, sysctls: IpSysctls, hos
     elif isinstance(item, objects.BridgePort):
         _change_bridge_port(item, netlink, put=isinstance(operation, Put))
     elif isinstance(item, objects.HostForwarding):
-        forwarding.enable(item.version, on=isinstance(operation, Put))
+        forwarding.enable(
+            item.version, on=isinstance(operation, Put), restricted=item.is_restricted
+        )
     elif isinstance(item, objects.AcceptRule):
         iptables.change(item, put=isinstance(operation, Put))
     elif isinstance(item, objects.IsolationRule):

@@ -358,6 +358,11 @@ class Kernel:
         with self._inside(HOST_SCOPE):
             return forwarding.is_enabled(version)
 
+    def forwards_for_others(self, version: int) -> bool:
+        """Return whether the operator or another program has turned forwarding on."""
+        with self._inside(HOST_SCOPE):
+            return forwarding.is_enabled(version) and not forwarding.is_restricted(version)
+
     def bridges(self) -> frozenset[str]:
         """Return the names of the host's bridges."""
         with self._inside(HOST_SCOPE), RouteSocket() as netlink:

@@ -38,6 +38,7 @@ from agent.dataplane.plan import ttl_rules
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.table import Chain, change_commands, delete_commands, replace_commands, set_command
 from swarm.contract import MESH_DEVICE
+from swarm.linux.nftables import Listing
 from swarm.util.ip import IPAddress
 
 _CLAMP: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
@@ -200,39 +201,65 @@ def open_bridge(name: str) -> SetElement:
 _CLOSED: Final = {4: "closed", 6: "closed6"}
 
 
-def closed_table(versions: Collection[int]) -> PlannedTable:
+def closed_table(
+    versions: Collection[int], bridges: Iterable[str] = (), *, inherited: Collection[int] = ()
+) -> PlannedTable:
     """Return the table that blocks unrelated forwarding on a host where we enabled forwarding.
 
-    ``versions`` are the IP versions that the host did not forward before. The set "bridges" lists
-    the bridges that existed then. See :mod:`agent.dataplane.host.host_forwarding`.
+    See :mod:`agent.dataplane.host.host_forwarding`.
+
+    Args:
+        versions: the IP versions that the host does not forward for others.
+        bridges: the elements of the set "bridges", which count as the host's own interfaces.
+        inherited: those of ``versions`` that release 0.11 or earlier has closed.
     """
-    from_new_bridge = 'meta iifkind "bridge" iifname != @bridges'
-    to_new_bridge = 'meta oifkind "bridge" oifname != @bridges'
+    from_guests = 'meta iifkind "bridge" iifname != @bridges'
+    to_guests = 'meta oifkind "bridge" oifname != @bridges'
     rules = (
         f'iifname "{MESH_DEVICE}" accept',
         f'oifname "{MESH_DEVICE}" accept',
         f"iifgroup {DEVICE_GROUP} accept",
         f"oifgroup {DEVICE_GROUP} accept",
-        f"{from_new_bridge} accept",
-        f"{to_new_bridge} ct state established,related accept",
-        f"{to_new_bridge} ct status dnat accept",
-        "drop",
+        f"{from_guests} accept",
+        f"{to_guests} ct state established,related accept",
+        f"{to_guests} ct status dnat accept",
+        # With br_netfilter, frames that are only bridged pass this hook too.
+        *(f'iifname "{name}" oifname "{name}" accept' for name in sorted(bridges)),
+        "counter drop",
     )
     chains = {}
     for version in sorted(versions):
         other_version = f"meta nfproto != ipv{version} accept"
         chains[_CLOSED[version]] = Chain("forward priority 0", (other_version, *rules))
+        if version not in inherited:
+            chains[f"sysctl-ipv{version}"] = Chain()  # This tells the next agent to ask the sysctl.
     return build_table("inet", FORWARD_TABLE, chains, sets={"bridges": "ifname"})
 
 
-def earlier_bridge(name: str) -> SetElement:
-    """Return the set element for a bridge that the host had before it forwarded packets."""
+def own_bridge(name: str) -> SetElement:
+    """Return the set element for a bridge that counts as one of the host's own interfaces."""
     return SetElement(family="inet", table=FORWARD_TABLE, set="bridges", value=name)
 
 
 def closed_versions(chains: Collection[str]) -> frozenset[int]:
     """Return the IP versions that a :func:`closed_table` with these chains restricts."""
     return frozenset(version for version, name in _CLOSED.items() if name in chains)
+
+
+def inherited_versions(chains: Collection[str]) -> frozenset[int]:
+    """Return the ``inherited`` versions of a :func:`closed_table` with these chains."""
+    closed = closed_versions(chains)
+    return frozenset(version for version in closed if f"sysctl-ipv{version}" not in chains)
+
+
+def dropping_versions(listing: Listing) -> frozenset[int]:
+    """Return the IP versions in which a listed :func:`closed_table` has dropped packets."""
+    chains = set()
+    for item in listing:
+        match item.get("rule"):
+            case {"chain": chain, "expr": [{"counter": {"packets": count}}, _]} if count:
+                chains.add(chain)
+    return closed_versions(chains)
 
 
 # --- commands --------------------------------------------------------------------------------

@@ -480,10 +480,14 @@ class Alias(KernelObject):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostForwarding(KernelObject):
-    """The host setting that enables forwarding for one IP version."""
+    """The host setting that enables forwarding for one IP version.
+
+    It ``is_restricted`` if only the agent needs it.
+    """
 
     identifiers: ClassVar = ("version",)
     version: int
+    is_restricted: bool = field(default=False, compare=False)
     order: ClassVar[int] = 12
 
 

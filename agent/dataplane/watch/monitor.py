@@ -389,7 +389,7 @@ def _decode_nftables(
         subscription.pending.clear()
     elif names.TABLE.encode() in data:  # the names of all our tables begin with it
         subscription.pending.add(Topic.ANYTHING)
-    elif b"FORWARD" in data or b"DOCKER-ISOLATION" in data:  # chains of iptables and firewalld
+    elif any(name in data for name in (b"FORWARD", b"DOCKER-ISOLATION", b"firewalld")):
         subscription.pending.add(Topic.FORWARDING)
 
 
@@ -449,8 +449,9 @@ def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[
     else:
         values = attributes(body, 4)
         index = struct.unpack("=i", values.pop(_NETCONF_IFINDEX))[0]
-        if on_host and index < 0 and values == {_NETCONF_FORWARDING: bytes(4)}:  # switched off
-            yield Topic.ANYTHING
+        if on_host and index < 0 and values.keys() == {_NETCONF_FORWARDING}:
+            is_on = any(values[_NETCONF_FORWARDING])
+            yield Topic.FORWARDING if is_on else Topic.ANYTHING
 
 
 def _route_subjects(route: rtnetlink.RouteEntry, *, deleted: bool) -> Iterator[Subject]:

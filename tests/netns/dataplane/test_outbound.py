@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from ipaddress import IPv4Network
 from typing import Any
@@ -137,6 +138,41 @@ def test_a_host_that_did_not_forward_does_not_become_a_router(site: OutboundHost
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("is_running", [True, False])
+def test_only_the_sysctl_decides_whether_a_host_routes(site: OutboundHosts, is_running) -> None:
+    """A flush and a late bridge do not open it, and the advice does."""
+
+    def meanwhile(command):
+        if is_running:
+            site.host.sh(command)
+            site.host.plane.check()
+        else:
+            site.host.stop()
+            site.host.sh(command)
+            site.host.start()
+            site.host.plane.reconcile(WantedState(networks=(site.net,), endpoints=(endpoint,)))
+
+    def advised():
+        remedies = " ".join(problem.remedy for problem in site.host.plane.preflight())
+        return re.findall(r"should route, set (\S+)", remedies)
+
+    site.start()
+    site.attach(2)
+    ((_, endpoint),) = site.world.endpoints.values()
+    other = site.neighbour()
+    assert advised() == []
+    meanwhile("nft flush ruleset; ip link add br-lan up type bridge")
+    assert "br-lan" in site.host.sh("nft list set inet overswarm-forward bridges")
+    for near, far in (("198.51.100.1", OUTSIDE), ("2001:db8:3::1", OUTSIDE6)):
+        assert other.ping(near, timeout=5) == 1
+        assert other.ping(far, timeout=0.3) == 0
+        (setting,) = advised()
+        meanwhile(f"sysctl -w {setting}")
+        assert other.call(packets.ping_until, far, packets.PATIENCE)
+    assert "overswarm-forward" not in site.host.sh("nft list tables")
+
+
+@pytest.mark.long
 def test_an_engine_that_is_started_later_can_use_its_bridge(site: OutboundHosts) -> None:
     """Its containers reach the outside, which reaches only their published ports."""
     site.host.sh("ip link add br-lan type bridge; ip link set br-lan up")
@@ -144,9 +180,9 @@ def test_an_engine_that_is_started_later_can_use_its_bridge(site: OutboundHosts)
     site.attach(2)
     theirs = site.world.container()
     site.host.sh(
-        "ip link add br-1 type bridge; ip addr add 172.17.0.1/16 dev br-1; ip link set br-1 up; "
+        "ip link add cni0 type bridge; ip addr add 172.17.0.1/16 dev cni0; ip link set cni0 up; "
         f"ip link add v0 type veth peer name eth0 netns {theirs.process.pid}; "
-        "ip link set v0 master br-1 up; nft add table ip theirs; "
+        "ip link set v0 master cni0 up; nft add table ip theirs; "
         "nft 'add chain ip theirs out { type nat hook postrouting priority 100; }'; "
         "nft 'add chain ip theirs in { type nat hook prerouting priority -100; }'; "
         "nft add rule ip theirs out ip saddr 172.17.0.0/16 masquerade; "
@@ -228,7 +264,7 @@ def test_the_ipv6_configuration_of_the_host_stays(site: OutboundHosts) -> None:
     assert before.split() == ["0", "1"] * 3
     site.start()
     site.attach(2)
-    assert site.host.sh("cat /proc/sys/net/ipv6/conf/all/forwarding").strip() == "1"
+    assert site.host.sh("cat /proc/sys/net/ipv6/conf/all/forwarding").strip() == "2377"
     assert site.host.sh(parts) == before
     assert "proto ra" in site.host.sh("ip -6 route show default")
     site.outside.call(packets.serve, OUTSIDE6)

@@ -335,7 +335,7 @@ def test_a_host_that_did_not_forward_packets_forwards_only_ours(ingress: Ingress
     ingress.client.sh("ip route add 192.0.2.2 via 198.51.100.1")
     ingress.pair.two.sh("ip route add 198.51.100.0/24 via 192.0.2.1")
     assert ingress.client.ping("192.0.2.2", timeout=0.3) == 0
-    assert one.call(shell.read, "/proc/sys/net/ipv4/ip_forward") == "1"
+    assert one.call(shell.read, "/proc/sys/net/ipv4/ip_forward") == "2377"
     one.mesh.destroy()
     assert one.call(shell.read, "/proc/sys/net/ipv4/ip_forward") == "0"
     assert not {"overswarm-ports", "overswarm-mesh"} & set(one.sh("nft list tables").split())

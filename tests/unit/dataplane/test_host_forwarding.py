@@ -18,6 +18,7 @@ from agent.dataplane.plan.objects import (
     Put,
     SetElement,
     TrustedInterface,
+    keyed,
 )
 from agent.dataplane.plan.planner import plan
 from swarm.errors import HostError
@@ -70,21 +71,44 @@ def test_a_restarted_agent_remembers_the_first_bridges(
     assert (kernel.scopes[FORWARDING], kernel.applied) == (before, applied)
 
 
+def turn_on(kernel: Any) -> None:
+    """Write 1 to the sysctl, as another program does."""
+    kernel.scopes[FORWARDING] |= keyed([HostForwarding(version=4)])
+
+
 def test_an_engine_that_started_later_keeps_its_forwarding(
     control: ForwardingControl, kernel: Any
 ) -> None:
-    """The host stays closed for others, too."""
-    control.enable((4,))
+    """The other IP version stays closed."""
+    control.enable((4, 6))
+    turn_on(kernel)
+    assert control.repair() == CheckResult()
+    (table,) = found(kernel, PlannedTable)
+    assert firewall.closed_versions(table.definition.chains) == {6}
+    del kernel.scopes[FORWARDING][HostForwarding, 4]
+    assert control.repair() == CheckResult(drift=1)
+    control.disable()
+    assert kernel.forwards_for_others(4)
+    assert len(kernel.scopes[FORWARDING]) == 1
+
+
+def test_a_host_that_0_11_has_closed_stays_closed_through_a_flush(kernel: Any, tmp_path) -> None:
+    """A Docker that started after that release has set no policy of its own."""
+    table = firewall.closed_table([4], inherited=[4])
     kernel.bridge_names = {"docker0"}
-    kernel.filtered = {4}
-    assert control.repair() == CheckResult(drift=len(iptables.MATCHES))
+    for remains in ([table], []):
+        kernel.scopes[FORWARDING] = keyed(remains)
+        turn_on(kernel)
+        control = ForwardingControl(PlanRunner(kernel), tmp_path)
+        control.enable((4,))
+        assert found(kernel, PlannedTable) == [table]
     control.disable()
     assert kernel.forwards(4)
     assert found(kernel, PlannedTable)
-    assert not found(kernel, AcceptRule)
     kernel.bridge_names = set()
     control.disable()
     assert kernel.scopes[FORWARDING] == {}
+    assert not list(tmp_path.iterdir())
 
 
 def test_other_firewalls_accept_our_packets_while_there_are_some(
@@ -115,3 +139,11 @@ def test_another_firewall_that_fails_does_not_prevent_forwarding(
     control.enable((4,))
     assert kernel.forwards(4)
     assert control.repair().failures == ("iptables failed",) * len(iptables.MATCHES)
+
+
+def test_a_table_of_0_11_in_a_saved_ruleset_decides_nothing(control, kernel: Any) -> None:
+    kernel.scopes[FORWARDING] = keyed([firewall.closed_table([4], inherited=[4])])
+    control.enable((4,))
+    turn_on(kernel)
+    control.repair()
+    assert not found(kernel, PlannedTable)
