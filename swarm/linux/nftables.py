@@ -45,9 +45,11 @@ _DUMP: Final = 0x301  # NLM_F_REQUEST, NLM_F_DUMP
 _DUMP_INTERRUPTED: Final = 0x10
 _GETTABLE: Final = messages.NFTABLES | 1
 _GETCHAIN: Final = messages.NFTABLES | 4
+_GETRULE: Final = messages.NFTABLES | 7
 _GETOBJ: Final = messages.NFTABLES | 19
 _TABLE: Final = 1
 _CHAIN_NAME: Final = 3
+_RULE_HANDLE: Final = 3
 _OBJECT_NAME: Final = 2
 _OBJECT_TYPE: Final = 3
 _OBJECT_DATA: Final = 4
@@ -64,6 +66,8 @@ _NAMED_TABLE: Final = re.compile(
 )
 """The beginning of a command, up to the family and the name of its table."""
 _WHOLE_RULESET: Final = re.compile(rf"\s*(?:flush ruleset\b|list \w+(?: (?:{_FAMILY}))?\s*$)")
+
+_VERSION: Final = re.compile(rb'"version": *"(\d+(?:\.\d+)+)')
 
 Listing = list[dict[str, Any]]
 
@@ -143,6 +147,11 @@ class Nftables:
             raise NftablesError(f"libnftables gave invalid JSON for '{command}'") from error
         return [item for item in listed if "metainfo" not in item]
 
+    def version(self) -> str:
+        """Return the version of libnftables, such as ``1.0.6``, or "" if it does not say."""
+        match = _VERSION.search(self._run("list tables", _OUTPUT_JSON))
+        return match[1].decode() if match else ""
+
     def text(self, command: str) -> str:
         """Run a ``list`` command and return its text, with handles. Raises NftablesError."""
         return self._run(command, _OUTPUT_HANDLES).decode(errors="replace")
@@ -219,6 +228,16 @@ class Nftables:
                 fields = dict(messages.attributes(message, messages.ATTRIBUTES_OFFSET))
                 names.add(fields[_CHAIN_NAME].rstrip(b"\0").decode(errors="replace"))
         return names
+
+    def fingerprint(self, family: str, table: str) -> int:
+        """Return a number that changes when a table is recreated, or gains or loses a rule."""
+        key = _name(_TABLE, table)
+        tables = self._ask(_GETTABLE, _GET, family, key)
+        parts = [message[messages.ATTRIBUTES_OFFSET :] for message in tables]
+        for message in self._ask(_GETRULE, _DUMP, family, key):
+            fields = dict(messages.attributes(message, messages.ATTRIBUTES_OFFSET))
+            parts.append(fields[_RULE_HANDLE])
+        return hash(tuple(parts))
 
     def counters(self, family: str, table: str) -> dict[str, int]:
         """Return the packet count of each named counter in a table, if the table exists.

@@ -280,7 +280,7 @@ def test_a_users_rule_that_crashes_the_library_stays_and_is_reported(
     assert writer.check(HOST) == (0, [])
 
 
-def test_firewalld_is_asked_if_its_zones_crash_the_library(
+def test_firewalld_is_asked_whenever_its_rules_have_changed(
     nft, newer, newer_rule, tmp_path, monkeypatch
 ):
     newer(f"{FIREWALLD}\nadd rule inet firewalld filter_FORWARD_ZONES {newer_rule}")
@@ -289,3 +289,7 @@ def test_firewalld_is_asked_if_its_zones_crash_the_library(
     command.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     assert [item.interface for item in firewalld.observe(nft)] == ["gw+"]
+    command.write_text("#!/bin/sh\necho ovmesh0")
+    assert [item.interface for item in firewalld.observe(nft)] == ["gw+"]
+    newer("flush ruleset\ntable inet firewalld { chain any_name { accept; }; }")
+    assert [item.interface for item in firewalld.observe(nft)] == ["ovmesh0"]

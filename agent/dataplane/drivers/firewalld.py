@@ -6,6 +6,9 @@ reload, and the agent adds them again.
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import shutil
 import subprocess
 from collections.abc import Iterator
 from typing import Final
@@ -14,41 +17,36 @@ from agent.dataplane.names import OUTBOUND_PREFIX
 from agent.dataplane.plan.objects import TrustedInterface
 from swarm.contract import MESH_DEVICE
 from swarm.errors import HostError
-from swarm.linux.nftables import LibraryCrashError, Nftables, NftablesError
+from swarm.linux.nftables import Nftables
 
 INTERFACES: Final = (f"{OUTBOUND_PREFIX}+", MESH_DEVICE)
 """The agent's interfaces in firewalld's notation, where a trailing plus sign is a wildcard."""
 
-ZONE_CHAINS: Final = ("filter_FORWARD_ZONES", "filter_FORWARD_POLICIES")
-"""The chains in which firewalld 1.x and 2.x, respectively, select a forwarded packet's zone."""
-
-_TRUSTED: Final = "filter_FWD_trusted"
+_TABLE: Final = ("inet", "firewalld")
+"""The table that firewalld documents as its own. Its contents differ between versions."""
 _TIMEOUT: Final = 20.0
 
 
 def is_used(nft: Nftables) -> bool:
-    """Return whether firewalld filters the packets that this host forwards."""
-    return _zone_chain(nft) is not None
+    """Return whether firewalld filters this network namespace's packets, and can be asked.
+
+    D-Bus alone would also reach the firewalld of a machine on which this host is only a namespace.
+    """
+    return nft.has_table(*_TABLE) and shutil.which("firewall-cmd") is not None
 
 
 def observe(nft: Nftables) -> Iterator[TrustedInterface]:
-    """Yield those of the agent's interfaces that are in firewalld's trusted zone.
+    """Yield the agent's interfaces that firewalld trusts. Errors are left for :func:`change`."""
+    if is_used(nft):
+        with contextlib.suppress(HostError):
+            trusted = _trusted(nft.fingerprint(*_TABLE))
+            yield from (TrustedInterface(interface=name) for name in INTERFACES if name in trusted)
 
-    Raises:
-        HostError: neither libnftables nor firewalld can tell.
-    """
-    chain = _zone_chain(nft)
-    if chain is None:
-        return
-    try:
-        trusted = _trusted_in_chain(nft, chain)
-    except NftablesError:  # firewalld has just stopped
-        return
-    except LibraryCrashError:  # firewall-cmd is slow, so it is the last resort.
-        trusted = set(_firewall_cmd("--list-interfaces").split())
-    for interface in INTERFACES:
-        if interface in trusted:
-            yield TrustedInterface(interface=interface)
+
+@functools.lru_cache(maxsize=1)
+def _trusted(_fingerprint: int) -> frozenset[str]:
+    """Ask firewalld for its trusted interfaces, once for each state of its rules, as it is slow."""
+    return frozenset(_firewall_cmd("--list-interfaces").split())
 
 
 def change(item: TrustedInterface, *, put: bool) -> None:
@@ -57,6 +55,7 @@ def change(item: TrustedInterface, *, put: bool) -> None:
     Raises:
         HostError: firewalld refused.
     """
+    _trusted.cache_clear()
     verb = "add" if put else "remove"
     _firewall_cmd(f"--{verb}-interface={item.interface}")
 
@@ -73,19 +72,3 @@ def _firewall_cmd(option: str) -> str:
     if result.returncode:
         raise HostError(f"'{' '.join(command)}' failed: {result.stderr.strip()}")
     return result.stdout
-
-
-def _zone_chain(nft: Nftables) -> str | None:
-    """Return the name of firewalld's zone dispatch chain, or None if firewalld is not running."""
-    return next((chain for chain in ZONE_CHAINS if nft.has_chain("inet", "firewalld", chain)), None)
-
-
-def _trusted_in_chain(nft: Nftables, chain: str) -> set[str]:
-    """Return the interfaces that a chain sends to the trusted zone, in firewalld's notation."""
-    trusted = set()
-    for item in nft.query(f"list chain inet firewalld {chain}"):
-        match item.get("rule", {}).get("expr"):
-            case [{"match": {"left": {"meta": {"key": "iifname"}}, "right": str(name)}}, verdict]:
-                if {"target": _TRUSTED} in verdict.values():
-                    trusted.add(name.replace("*", "+"))
-    return trusted
