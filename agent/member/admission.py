@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from agent.engines.cni.files import RuntimeFiles
+from agent.linux.nftables_version import version_problem
 from agent.member import backup, departure, recovery
 from agent.member import join as joining
 from agent.member.address import Addresses
@@ -239,9 +240,11 @@ def _refuse_during_migration(member: Member) -> None:
 
 @contextlib.asynccontextmanager
 async def _all_or_nothing(member: Member) -> AsyncIterator[None]:
-    """Require an empty state directory, and undo the enclosed init or join if it fails."""
+    """Check that the host can take part, and undo the enclosed init or join if it fails."""
     if member.status.membership.damage:
         raise PreconditionError(member.status.membership.damage)
+    if problem := await asyncio.to_thread(version_problem):
+        raise PreconditionError(str(problem))
     await member.state_dir.require_unused()
     try:
         yield

@@ -375,7 +375,7 @@ DAMAGE = {
     "inet table": ("nft delete table inet overswarm-ipsec", True),
     "netdev table": ("nft delete table netdev overswarm-ipsec", True),
     "all of nftables": ("nft flush ruleset", True),
-    "elements": ("nft flush set inet overswarm-ipsec vnis", True),
+    "elements": ("nft flush set inet overswarm-ipsec secured", True),
     "associations": ("ip xfrm state deleteall src 192.0.2.1", False),
     "policies": ("ip xfrm policy flush", False),
     "allow policy": (

@@ -71,7 +71,7 @@ def cross_the_32_bit_counter(site):
 
 
 def pass_a_sequence_number_that_looks_like_a_vni(site):
-    listing = site.sh("m1", "nft list set inet overswarm-ipsec vnis")
+    listing = site.sh("m1", "nft list set inet overswarm-ipsec secured")
     vni = max(int(word, 0) for word in re.search(r"elements = {(.*)}", listing)[1].split(","))
     site.set_counter("m1", site.sending(*PAIR).spi, vni << 8)
     assert site.ping(*PAIR, count=3) == 3

@@ -322,7 +322,8 @@ class Encryption:
     def _observe(self) -> None:
         self._has_foreign_tunnels = None
         self._observe_underlay()
-        self._state = self._runner.kernel.observe(ENCRYPTION, self._tables())
+        observed = self._runner.kernel.observe(ENCRYPTION, self._tables())
+        self._state = keyed(map(ipsec_rules.with_current_set, observed.values()))
         if self._inherited is None:
             self._inherited = frozenset(self._state)
         for link in self._links.values():

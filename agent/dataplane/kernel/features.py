@@ -25,6 +25,7 @@ from agent.dataplane.plan import (
 )
 from agent.dataplane.plan.objects import PlannedTable, VxlanDevice
 from agent.linux import conntrack, privileges, rtnetlink
+from agent.linux.nftables_version import version_problem
 from agent.nft.table import replace_commands
 from swarm.contract import VXLAN_PORT
 from swarm.errors import HostError
@@ -85,6 +86,8 @@ def try_features(*, ipv6: bool = False) -> list[Feature]:
         return [
             Feature(name="network setup", needed_for=every, error=str(error), forbidden=forbidden)
         ]
+    if outdated := version_problem():  # The other probes would blame the kernel.
+        return [Feature(name="libnftables", needed_for="services", error=str(outdated))]
     settings = replace(_SETTINGS, vtep=_ADDRESS6) if ipv6 else _SETTINGS
     can_rewrite = privileges.can_rewrite_headers()
     nat = functools.partial(
@@ -129,14 +132,10 @@ def try_features(*, ipv6: bool = False) -> list[Feature]:
     )
     if not can_rewrite:  # This is normal for such a host, and its networks run without multicast.
         copies = replace(copies, error=privileges.NO_REWRITING, optional=True, forbidden=True)
-    purpose = "published ports without a routing rule for each node"
-    egress = _feature(
-        "egress hook", purpose, "NETFILTER_EGRESS (Linux 5.16)", lambda: _run(_EGRESS)
-    )
     buffers = _feature(
         "enough socket buffer space", "large networks", "", privileges.require_large_buffers
     )
-    return [*features, copies, replace(egress, optional=True), replace(buffers, optional=True)]
+    return [*features, copies, replace(buffers, optional=True)]
 
 
 @functools.cache

@@ -13,6 +13,7 @@ from agent.dataplane.kernel.kernel import Kernel
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan.timeouts import TCP_SYSCTLS, UDP_SYSCTLS
 from agent.linux import privileges
+from agent.linux.nftables_version import version_problem
 from agent.linux.sysctl import ROOT
 from swarm.errors import HostError
 from swarm.linux import userns
@@ -74,9 +75,13 @@ def run(settings: DataplaneSettings, kernel: Kernel) -> tuple[Problem, ...]:
 
 
 def _check_features(settings: DataplaneSettings, kernel: Kernel) -> Iterator[Problem]:
+    if outdated := version_problem():
+        yield outdated
     try:
         _try_router(settings)
     except (HostError, OSError) as error:
+        if outdated:
+            raise HostError(str(outdated)) from error
         if not privileges.is_denial(error):
             raise
         cause = error.__cause__ or error

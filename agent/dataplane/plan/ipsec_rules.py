@@ -7,6 +7,7 @@ one stops outgoing plain text if the other is deleted. This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 from agent.dataplane.names import DEVICE_GROUP, ENCRYPTED_SOURCE_PORTS, IPSEC_REQID, IPSEC_TABLE
@@ -19,13 +20,21 @@ from agent.dataplane.plan.matches import (
     IP,
     IS_ESP_IN_UDP,
     VNI,
+    VNI_IN,
+    VNI_SET,
 )
-from agent.dataplane.plan.objects import PlannedTable, SetElement
+from agent.dataplane.plan.objects import KernelObject, PlannedTable, SetElement
 from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_SPI, PROBE_VNI, VXLAN_FLAGS
 from agent.nft.table import Chain
 from swarm.util.ip import IPAddress
 
-_SETS: Final = {"vnis": f"typeof {VNI}"}
+SETS: Final = {"inet": "secured", "netdev": "vnis"}
+"""The name of each table's set of encrypted VNIs.
+
+Compatibility with 0.11 and earlier: both were called "vnis", and had another type. The ``inet``
+table is rewritten in place, so its set needs a new name. The other is recreated, and after a
+downgrade, its elements are put back under the same name.
+"""
 _FIRST_ENCRYPTED_PORT: Final = ENCRYPTED_SOURCE_PORTS[0]
 _HAS_NO_CHECKSUM: Final = "@th,48,16 0"
 _DECRYPTED: Final = tuple(f"ipsec in spnum {layer} reqid {IPSEC_REQID}" for layer in range(3))
@@ -48,27 +57,26 @@ def ipsec_tables(
             checksum. The checksum is then cleared, since ESP has authenticated the packet.
         esp_socket: address and port of the socket that receives ESP in UDP.
     """
-    vxlan = _encrypted_vxlan(port)
-    drop_plain_text = (f"{vxlan} counter drop", *_icmp_jumps(port))
     sent = (
         f"{IS_ESP_IN_UDP} meta l4proto udp accept",
         # Packets that are about to be encrypted still look like VXLAN in the postrouting hook.
         # The host's own IPsec is no substitute for ours, because it may end at a gateway.
         f"ipsec out reqid {IPSEC_REQID} meta l4proto udp accept",
-        *drop_plain_text,
+        _drop_plain_text("inet", port),
+        *_icmp_jumps(port),
     )
     # Another host's packet must not get encrypted here, and a decrypted one must not travel on.
-    forwarded = [f"{vxlan} counter drop"]
+    forwarded = [_drop_plain_text("inet", port)]
     forwarded += [f"{decrypted} counter drop" for decrypted in _DECRYPTED]
     chains = {
-        **_icmp_chains(),
+        **_icmp_chains("inet"),
         **_input_chains(port, translated=translated),
         "forward": Chain("forward priority -300", tuple(forwarded)),
         "output": Chain("postrouting priority 300", sent),
     }
     if esp_socket is not None:
         chains |= _redirect_chains(port, *esp_socket)
-    yield build_table("inet", IPSEC_TABLE, chains, sets=_SETS)
+    yield build_table("inet", IPSEC_TABLE, chains, sets={SETS["inet"]: VNI_SET})
 
     egress = {}
     if underlay is not None:
@@ -76,20 +84,28 @@ def ipsec_tables(
         # It contains the index, because the hook is lost when the device is recreated.
         index, device = underlay
         hook = f'egress device "{device}" priority 0'
-        egress = _icmp_chains()
-        egress[f"egress-{index}-{device.encode().hex()}"] = Chain(hook, drop_plain_text)
-    yield build_table("netdev", IPSEC_TABLE, egress, sets=_SETS)
+        egress = _icmp_chains("netdev")
+        rules = (_drop_plain_text("netdev", port), *_icmp_jumps(port))
+        egress[f"egress-{index}-{device.encode().hex()}"] = Chain(hook, rules)
+    yield build_table("netdev", IPSEC_TABLE, egress, sets={SETS["netdev"]: VNI_SET})
 
 
 def encrypted_vni(vni: int) -> Iterator[SetElement]:
     """Yield the set elements that mark a VNI as encrypted in both tables."""
-    for family in ("inet", "netdev"):
-        yield SetElement(family=family, table=IPSEC_TABLE, set="vnis", value=str(vni))
+    for family, name in SETS.items():
+        yield SetElement(family=family, table=IPSEC_TABLE, set=name, value=str(vni))
 
 
-def _encrypted_vxlan(port: int) -> str:
-    """Return a match for VXLAN packets that have the I flag and an encrypted network's VNI."""
-    return f"{HAS_VNI} udp dport {port} {VNI} @vnis"
+def with_current_set(item: KernelObject) -> KernelObject:
+    """Return an earlier release's object as it will be after the rewrite; see :data:`SETS`."""
+    if isinstance(item, SetElement) and item.set == "vnis":
+        return replace(item, set=SETS[item.family])
+    return item
+
+
+def _drop_plain_text(family: str, port: int) -> str:
+    """Return the rule that drops VXLAN packets with the I flag and an encrypted network's VNI."""
+    return f"{HAS_VNI} udp dport {port} {VNI_IN} @{SETS[family]} counter drop"
 
 
 def _input_chains(port: int, *, translated: bool) -> dict[str, Chain]:
@@ -107,7 +123,7 @@ def _input_chains(port: int, *, translated: bool) -> dict[str, Chain]:
         # Containers have raw sockets by default, so they could send IP protocol 50.
         f"meta l4proto 50 iifgroup {DEVICE_GROUP} drop",
     )
-    vxlan = f"{HAS_VNI} {VNI} @vnis"
+    vxlan = f"{HAS_VNI} {VNI_IN} @{SETS['inet']}"
     tunnel = [f"{decrypted} {vxlan} {accept}" for decrypted in _DECRYPTED]
     tunnel.append(f"{vxlan} counter drop")
     # Docker may still send on a network that this node has left. Neither the VNI nor the source
@@ -125,7 +141,7 @@ def _icmp_jumps(port: int) -> Iterator[str]:
         yield f'{error.about_port(port)} oifname != "lo" goto icmp-errors{version}'
 
 
-def _icmp_chains() -> dict[str, Chain]:
+def _icmp_chains(family: str) -> dict[str, Chain]:
     """Return the chains that drop ICMP errors that quote a decrypted packet.
 
     Linux sends such an error unencrypted, for example when a firewall rejects the packet. The VNI
@@ -135,7 +151,7 @@ def _icmp_chains() -> dict[str, Chain]:
     for version, error in ICMP_ERRORS.items():
         from_encrypted_port = f"{error.quoted_source_port} >= {_FIRST_ENCRYPTED_PORT}"
         rules = (
-            f"{error.quoted_vni} @vnis counter drop",
+            f"{error.quoted_vni_in} @{SETS[family]} counter drop",
             f"{error.not_about_mtu} {from_encrypted_port} counter drop",
         )
         chains[f"icmp-errors{version}"] = Chain("", rules)

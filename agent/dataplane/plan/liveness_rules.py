@@ -12,7 +12,14 @@ from typing import Final, NamedTuple
 from agent.dataplane.names import LIVENESS_LOG_GROUP, LIVENESS_TABLE
 from agent.dataplane.plan.liveness_detector import Path
 from agent.dataplane.plan.liveness_probe import Origins
-from agent.dataplane.plan.matches import FROM_ENCRYPTED_PORT, FROM_PLAIN_PORT, IP, VNI
+from agent.dataplane.plan.matches import (
+    FROM_ENCRYPTED_PORT,
+    FROM_PLAIN_PORT,
+    IP,
+    VNI,
+    VNI_IN,
+    VNI_SET,
+)
 from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_VNI
 from agent.nft.table import Chain, Elements, Table
 
@@ -65,8 +72,8 @@ def table(port: int, version: int) -> Table:
     received = f"{_IS_ARP_REPLY} udp dport {port} {_IS_VXLAN} {ip} saddr @peers goto answer"
     # NAT may have changed the source port, so only the VNI tells which path has answered.
     answer = (
-        f"{VNI} @encrypted-vnis {_log('answered encrypted')}",
-        f"{VNI} @plain-vnis {_log('answered plain')}",
+        f"{VNI_IN} @encrypted-networks {_log('answered encrypted')}",
+        f"{VNI_IN} @plain-networks {_log('answered plain')}",
     )
     return Table(
         name=NAME,
@@ -78,7 +85,7 @@ def table(port: int, version: int) -> Table:
             "input": Chain("input priority 10000", (received,)),
             "answer": Chain("", answer),
         },
-        sets={"peers": address, "plain-vnis": f"typeof {VNI}", "encrypted-vnis": f"typeof {VNI}"},
+        sets={"peers": address, "plain-networks": VNI_SET, "encrypted-networks": VNI_SET},
         logs={"plain": f"{address}; {_RECENT}", "encrypted": f"{address}; {_RECENT}"},
     )
 
@@ -89,10 +96,10 @@ def _log(prefix: str) -> str:
 
 def elements(origins: Origins) -> Elements:
     """Return the table's set elements for the paths that can be probed."""
-    sets: dict[str, dict[str, str]] = {"peers": {}, "plain-vnis": {}, "encrypted-vnis": {}}
+    sets: dict[str, dict[str, str]] = {"peers": {}, "plain-networks": {}, "encrypted-networks": {}}
     for path, path_origins in origins.items():
         sets["peers"][str(path.vtep)] = ""
-        vnis = sets["encrypted-vnis" if path.encrypted else "plain-vnis"]
+        vnis = sets["encrypted-networks" if path.encrypted else "plain-networks"]
         for origin in path_origins:
             vnis[str(origin.vni)] = ""
     return sets

@@ -25,6 +25,10 @@ SCTP_COOKIE: Final = "meta l4proto sctp @th,96,8 10-11"
 IP: Final = {4: "ip", 6: "ip6"}
 """The nftables keyword for each IP version."""
 VNI: Final = "@th,96,24"
+VNI_SET: Final = "typeof esp spi"
+"""The type of a set of VNIs: 32 bits in network order. nft 1.0.2 cannot print ``typeof @th``."""
+VNI_IN: Final = "@th,88,32 & 0xffffff =="
+"""Looks a packet's VNI up in the :data:`VNI_SET` that follows."""
 HAS_VNI: Final = "@th,64,32 & 0x08000000 != 0"
 """Matches VXLAN's I flag, without which the kernel refuses a packet."""
 IS_ESP_IN_UDP: Final = "@th,64,8 0x80"
@@ -67,8 +71,9 @@ class IcmpError(NamedTuple):
         return self._quoted(offset=0, size=2)
 
     @property
-    def quoted_vni(self) -> str:
-        return self._quoted(offset=12, size=3)
+    def quoted_vni_in(self) -> str:
+        """Like :data:`VNI_IN`, for the quoted packet."""
+        return f"{self._quoted(offset=11, size=4)} & 0xffffff =="
 
     def _quoted(self, *, offset: int, size: int) -> str:
         return f"@th,{8 * (self.udp_offset + offset)},{8 * size}"

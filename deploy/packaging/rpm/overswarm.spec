@@ -10,7 +10,8 @@ Summary: Services and overlay networks, compatible with Docker Swarm
 License: Apache-2.0
 # The bundled libraries must not satisfy the dependencies of other packages.
 AutoReqProv: no
-Requires: glibc >= 2.34, libgcc_s.so.1()(64bit), libstdc++.so.6(GLIBCXX_3.4.29)(64bit), libnftables.so.1()(64bit)
+# nftables 1.0.2 introduced the symbol version LIBNFTABLES_3.
+Requires: glibc >= 2.34, libgcc_s.so.1()(64bit), libstdc++.so.6(GLIBCXX_3.4.29)(64bit), libnftables.so.1(LIBNFTABLES_3)(64bit)
 Requires: /usr/sbin/groupadd, findutils, grep, systemd, tzdata, util-linux
 Recommends: conmon, crun, tini-static, iproute, /usr/sbin/iptables
 

@@ -23,6 +23,9 @@ case $* in
     [ -d "$here$home" ] || die "run the install.sh of an unpacked tarball, or pass --remove"
     "$here$home/bin/python3" -IB -c 'import ctypes, grpc; ctypes.CDLL("libnftables.so.1")' \
       || die "this tarball needs an @ARCHITECTURE@ host with glibc 2.34 or newer, libstdc++ and the package nftables"
+    [ -d $home ] || "$here$home/bin/python3" -IB -c \
+      'from agent.linux.nftables_version import version_problem; raise SystemExit(version_problem())' \
+      || die "nothing was installed"
     if [ -d $home ]; then finish=restart_if_running; else finish=start_for_the_first_time; fi
     # The installed version stays complete until the new one is, for example if the disk is full.
     rm -rf $home.new $home.old

@@ -137,7 +137,10 @@ def judge_features(release: str, features: Sequence[Mapping[str, Any]]) -> Itera
         text = (
             f"Linux {release} {verb} {feature['name']}, which is needed for {feature['needed_for']}"
         )
-        if feature["optional"]:
+        if feature["name"] == "libnftables":
+            text, _, remedy = feature["error"].partition(": ")
+            yield failed("programs", text, remedy)
+        elif feature["optional"]:
             yield warning("features", text, feature["error"])
         else:
             yield failed("kernel", text, feature["error"])
@@ -180,8 +183,18 @@ def _check_interfaces(vxlan_port: int) -> Iterator[Check]:
         yield unknown("vxlan", str(error))
         return
     yield interfaces.judge_vxlan_devices(links, vxlan_port)
-    if Path("/run/firewalld").exists():
-        yield from interfaces.judge_names_with_firewalld(links)
+    confusable = list(interfaces.judge_names_with_firewalld(links))
+    if confusable and _firewalld_runs():
+        yield from confusable
+
+
+def _firewalld_runs() -> bool:
+    command = ["firewall-cmd", "--state"]
+    try:
+        subprocess.run(command, capture_output=True, check=True, timeout=SYSTEMD_TIMEOUT)
+    except (OSError, subprocess.SubprocessError):
+        return False
+    return True
 
 
 def _check_ports() -> Check:

@@ -94,13 +94,13 @@ DAMAGE = (
         "nft replace rule inet overswarm-ipsec output handle $(nft -a list chain inet "
         "overswarm-ipsec output | grep -o 'drop # handle .*' | cut -d' ' -f4) accept"
     ),
-    "nft delete element inet overswarm-ipsec vnis '{ 0x1010 }'",
-    "nft add element inet overswarm-ipsec vnis '{ 7 }'; nft add chain inet overswarm-ipsec more",
+    "nft delete element inet overswarm-ipsec secured '{ 0x1010 }'",
+    "nft add element inet overswarm-ipsec secured '{ 7 }'; nft add chain inet overswarm-ipsec more",
     "nft 'add table inet overswarm-ipsec { flags dormant; }'",
     "nft 'add chain inet overswarm-ipsec forward { policy drop; }'",
     (
-        "nft 'flush table inet overswarm-ipsec; delete set inet overswarm-ipsec vnis'; "
-        "nft 'add set inet overswarm-ipsec vnis { type ipv6_addr; }'"
+        "nft 'flush table inet overswarm-ipsec; delete set inet overswarm-ipsec secured'; "
+        "nft 'add set inet overswarm-ipsec secured { type ipv6_addr; }'"
     ),
     "nft flush set netdev overswarm-ipsec vnis",
     "ip link add x0 type veth peer name x1; ip link del eth0; ip link set x0 name eth0",
@@ -147,7 +147,7 @@ def test_new_rules_leave_the_guard_attached(world: Overlay) -> None:
         ("flush table {0}", []),
         ("add chain {0} forward {{ policy drop; }}", ["nftables.recreated"]),
         (
-            "flush table {0}; delete set {0} vnis; add set {0} vnis {{ type ipv6_addr; }}",
+            "flush table {0}; delete set {0} secured; add set {0} secured {{ type ipv6_addr; }}",
             ["nftables.recreated"],
         ),
     ],

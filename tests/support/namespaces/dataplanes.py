@@ -358,7 +358,9 @@ def encryption() -> Any:
         dropped[not rule["chain"].startswith("input")] += sum(each["packets"] for each in counters)
     found = list(driver.observe(ipaddress.ip_address("0.0.0.0")))
     return SimpleNamespace(
-        vnis={int(vni) for table in tables for vni in listed_elements(table).get("vnis", ())},
+        vnis={
+            int(vni) for table in tables for vnis in listed_elements(table).values() for vni in vnis
+        },
         peers={each.remote for each in found if isinstance(each, IpsecPolicy) and each.spi},
         associations=sum(isinstance(each, SecurityAssociation) for each in found),
         dropped_in=dropped[0],

@@ -22,6 +22,7 @@ from agent.dataplane.model import (
     RemoteEndpoint,
     VxlanCounters,
 )
+from agent.dataplane.plan.ipsec_rules import SETS
 from agent.dataplane.plan.objects import (
     ENCRYPTION,
     FORWARDING,
@@ -129,6 +130,10 @@ class FakeKernel:
 
     def forwards(self, version: int) -> bool:
         return (HostForwarding, version) in self.scopes[FORWARDING]
+
+    def forwards_for_others(self, version: int) -> bool:
+        setting = self.scopes[FORWARDING].get((HostForwarding, version))
+        return setting is not None and not setting.is_restricted
 
     def bridges(self) -> frozenset[str]:
         return frozenset(self.bridge_names)
@@ -243,7 +248,13 @@ class FakeKernel:
                     encrypted=True
                 ):
                     for family in ("inet", "netdev"):
-                        element = (SetElement, family, names.IPSEC_TABLE, "vnis", str(item.vni))
+                        element = (
+                            SetElement,
+                            family,
+                            names.IPSEC_TABLE,
+                            SETS[family],
+                            str(item.vni),
+                        )
                         assert {
                             (PlannedTable, family, names.IPSEC_TABLE),
                             element,

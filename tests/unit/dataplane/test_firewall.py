@@ -38,10 +38,10 @@ def test_the_previous_release_recognises_the_tables() -> None:
         "780d2daafbe2c9ec",  # but for this one, which now admits errors about the MTU
         "6666c0a97b704632",
         "0017ae5392737c79",
-        "c6186cbcc15297ed",  # and these two, which have changed again since 0.7.0
-        "37a6b8c3f5cf7fe0",
+        "1f8dc3c0e583763e",  # and these two, which have changed again since 0.11.0
+        "38cfe106dbd5d8ba",
         "30e0fa8812aa2384",  # and this one, which now guards the loopback addresses
-        "c937544686dabad6",  # and this one, which now matches our interfaces by their group
+        "1e13f54e6142ee55",  # and this one, which now counts what it drops
         "cae0a7041ecda8bf",
         "e7fa3479a1c72c1d",
     ]

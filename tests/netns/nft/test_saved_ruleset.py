@@ -1,0 +1,45 @@
+"""Administrators save a host's ruleset with ``nft list ruleset``, and load it at the next boot."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from ipaddress import ip_address
+
+import pytest
+from support.namespaces.ingress import Ingress
+
+from agent.dataplane.plan import firewall, ipsec_rules, liveness_rules
+from agent.linux import nftables_version
+from agent.nft.table import replace_commands
+
+pytestmark = pytest.mark.netns
+
+
+@pytest.mark.long
+def test_the_hosts_tables_load_again_and_have_no_type_that_1_0_2_cannot_print(nodes, tmp_path):
+    ingress = Ingress(nodes)
+    ingress.task(nodes.one, "10.0.1.11", "a")
+    ingress.record(nodes.one, "10.0.1.11")
+    nodes.one.plane.set_second_address(nodes.two.vtep, ip_address("198.18.0.2"))
+    nodes.one.stop()
+    tables = ipsec_rules.ipsec_tables(4789, (1, "lo"), esp_socket=(nodes.one.vtep, 61400))
+    objects = (*tables, *ipsec_rules.encrypted_vni(0xFFFFFE), firewall.bridges_table())
+    commands = [firewall.command(item, put=True) for item in objects]
+    commands += replace_commands(liveness_rules.table(4789, 4), {"plain-networks": {"4097": ""}})
+    (tmp_path / "more").write_text("\n".join(commands))
+    saved = nodes.one.sh(f"nft -f {tmp_path}/more; nft -s list ruleset")
+    assert {"ports", "tunnel", "forward", "ipsec"} < set(re.findall(r"overswarm-(\w+)", saved))
+    assert set(re.findall(r"typeof (.*)", saved)) == {"esp spi"}
+
+    (tmp_path / "saved").write_text(saved)
+    load = ["unshare", "--net", "sh", "-ec", f"nft -f {tmp_path}/saved; nft -s list ruleset"]
+    loaded = subprocess.run(load, capture_output=True, text=True, check=False)
+    assert loaded.returncode == 0, loaded.stderr
+    assert loaded.stdout.count("\n") == saved.count("\n")
+
+
+def test_a_library_below_the_minimum_is_named(monkeypatch):
+    assert nftables_version.version_problem() is None
+    monkeypatch.setattr(nftables_version, "MINIMUM", "1.100")
+    assert re.match(r"libnftables 1\.\d+\.\d+ is too old", nftables_version.version_problem().text)
