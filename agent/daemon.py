@@ -45,6 +45,7 @@ from agent.lifecycle.crashes import (
     forget_crashes_if_started_by_hand,
     record_start,
 )
+from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.lifecycle.stop_limit import limit_stop
 from agent.lifecycle.supervision import cancel, first_of
 from agent.linux.descriptors import allow_many
@@ -101,6 +102,7 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     configure(level=options.log_level)
     imported()
+    SIDE_JOBS.is_isolating = True
     try:
         if os.geteuid() != 0:
             raise HostError("the daemon needs root: it creates network namespaces and interfaces")
@@ -191,7 +193,7 @@ async def serve(
         await member.ready.wait()
         group.create_task(runtime.run())
         if metrics is not None:
-            group.create_task(metrics.run())
+            group.create_task(SIDE_JOBS.run(SideJob.METRICS, metrics.run))
         group.create_task(api.run())
         await api.ready.wait()
         group.create_task(_withdraw(withdrawal, stop, runtime, containers, member))

@@ -25,6 +25,7 @@ from agent.dataplane.kernel import ipsec_errors
 from agent.diagnostics.stalls import find_stalls
 from agent.flows import FlowRecorder
 from agent.gossip import Gossip, MemberState
+from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.member.manager_client import ClusterStatus
 from agent.member.member import Member
 from agent.member.running import RunningMember
@@ -97,6 +98,9 @@ class Metrics(Collector):
             reading.cancel()
             log.warning("metrics.scrape.timeout")
             return ()
+        except Exception as error:
+            SIDE_JOBS.record(SideJob.METRICS, error)
+            raise  # The scrape must fail.
 
     def describe(self) -> Iterable[Metric]:
         """Return no descriptions, which stops the registry from calling :meth:`collect` early."""

@@ -15,6 +15,7 @@ from agent.api.containers import Containers
 from agent.api.errors import Context
 from agent.diagnostics.answers import Answers
 from agent.engines.detect import find_engine
+from agent.lifecycle.side_jobs import SIDE_JOBS
 from agent.member import addressing, admission, departure
 from agent.member.member import Member
 from agent.member.settings import AddressOptions
@@ -88,6 +89,7 @@ class LocalService:
         address_warning = addressing.address_warning(member)
         if address_warning is not None:
             response.warnings.append(codec.encode(address_warning))
+        response.warnings.extend(map(codec.encode, SIDE_JOBS.problems()))
         info = member.info
         if info is not None:
             response.node_id = info.node_id

@@ -34,6 +34,7 @@ from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.repair import Events, Repairs
 from agent.dataplane.worker import Worker
 from agent.keeper.kept_socket import KeptSocket
+from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.nft import Table
 from agent.nft.writer import TableWriter
 from agent.places import HOST, ContainerNetns, Place
@@ -245,8 +246,8 @@ class Dataplane:
                 self._ready.set()
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._repairs.run())
-                    group.create_task(self._paths.run())
-                    group.create_task(self.liveness.run())
+                    group.create_task(SIDE_JOBS.run(SideJob.PATHS, self._paths.run))
+                    group.create_task(SIDE_JOBS.run(SideJob.LIVENESS, self.liveness.run))
                     group.create_task(self.key_exchange.run())
             finally:
                 self._ready.clear()
@@ -286,6 +287,7 @@ class Dataplane:
         if self.liveness.problem is not None:
             warnings += (self.liveness.problem,)
         warnings += await self._call(lambda node: node.encryption.warnings(time.monotonic()))
+        warnings += await self._call(lambda node: node.forwarding.warnings())
         return (*warnings, *conntrack_usage.problems(await self.conntrack_usage()))
 
     async def conntrack_usage(self) -> dict[str, Usage]:

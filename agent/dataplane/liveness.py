@@ -99,6 +99,10 @@ class Liveness:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._follow_networks())
                 group.create_task(self._probe())
+        except Exception:
+            self._set_origins({})  # No peer may stay avoided while nothing probes it.
+            self.outdated.set()
+            raise
         finally:
             self._worker.submit(self._remove_table)
             if self._reports is not None:

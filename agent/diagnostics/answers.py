@@ -30,6 +30,7 @@ from agent.engines.gateways import OVERFLOW
 from agent.flows import FlowRecorder
 from agent.gossip.records import EndpointRecord
 from agent.gossip.status import missing_hosts
+from agent.lifecycle.side_jobs import SIDE_JOBS
 from agent.member.certificate import expiry
 from agent.member.member import Member
 from agent.networks import Attachment, LocalNetwork
@@ -302,6 +303,7 @@ class Answers:
         if running.dataplane is not None:
             problems = await running.dataplane.preflight() + await self._port_warnings()
             problems += engine_problems + member.engine.busy.problems() + api_problems
+            problems += SIDE_JOBS.problems()
             if running.networks:
                 problems += await running.networks.local.takeover_warnings()
             if running.networks and any(own.is_overflow for own in running.networks.attachments()):

@@ -9,6 +9,7 @@ import grpc.aio
 import structlog
 
 from agent.diagnostics.answers import Answers
+from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.session.service import Session
 from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
@@ -26,6 +27,10 @@ log = structlog.get_logger(component="diagnostics")
 
 async def listen(answers: Answers, session: Session) -> None:
     """Answer diagnostic queries whenever there is a session with a manager, until cancelled."""
+    await SIDE_JOBS.run(SideJob.DIAGNOSTICS, lambda: _listen(answers, session))
+
+
+async def _listen(answers: Answers, session: Session) -> None:
     free = asyncio.Semaphore(MAX_QUESTIONS)
 
     async def read_questions(channel: grpc.aio.Channel) -> None:
@@ -48,8 +53,8 @@ async def _answer(answers: Answers, session: Session, message: pb.ListenResponse
         answer.facts.CopyFrom(codec.encode(facts))
     except (SwarmError, OSError) as error:
         answer.error = str(error) or type(error).__name__
-    except Exception as error:  # a bug in an answer must not end the daemon
-        log.exception("question.failed")
+    except Exception as error:  # noqa: BLE001  # The other queries go on.
+        SIDE_JOBS.record(SideJob.DIAGNOSTICS, error)
         answer.error = f"internal error: {type(error).__name__}"
     try:
         with session.channel() as channel:

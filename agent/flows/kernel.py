@@ -93,6 +93,8 @@ def _list(nft: Nftables, table: str, name: str) -> Iterator[tuple[Element, Count
     now = time.time()
     for item in listed.get("elem", ()):
         element = item["elem"]
+        if "counter" not in element:
+            continue  # Release 0.11 on Linux 5.10 has added it. Its connections count as lost.
         client, server, protocol, port = element["val"]["concat"]
         expiry = now + element.get("expires", 0) + 1  # nft rounds down to seconds
         last = min(expiry - element.get("timeout", listed["timeout"]), now)

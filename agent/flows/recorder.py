@@ -15,6 +15,7 @@ from agent.flows import state
 from agent.flows.cursor import Count, Cursor, Element
 from agent.flows.kernel import protocol_name, read_table
 from agent.flows.ledger import Loss
+from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.networks import LocalNetworks
 from agent.places import HOST, RouterOrHost
 from agent.policy.rules import OUTBOUND_TABLE, TABLE
@@ -74,7 +75,7 @@ class FlowRecorder:
         self._unsaved = False
         self._errors: dict[str, str] = {}
         self._reading = asyncio.Lock()
-        networks.policy.before_change(self._read)
+        networks.policy.before_change(self._read_before_change)
 
     @property
     def size(self) -> int:
@@ -148,6 +149,12 @@ class FlowRecorder:
         """
         policy = self._networks.policy
         return policy.mode(network_id) is not Mode.OPEN if network_id else policy.has_outbound
+
+    async def _read_before_change(self, place: RouterOrHost) -> None:
+        try:
+            await self._read(place)
+        except Exception as error:  # noqa: BLE001  # The policy must change in any case.
+            SIDE_JOBS.record(SideJob.FLOWS, error)
 
     async def _read(self, place: RouterOrHost) -> None:
         """Add a table's new connections to the flows.

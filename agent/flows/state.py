@@ -16,6 +16,7 @@ import structlog
 
 from agent.flows.cursor import Count, Cursor, Element
 from agent.flows.ledger import Ledger, Loss
+from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2  # noqa: F401  # registers the messages for codec
 from swarm.errors import SwarmError
@@ -84,7 +85,11 @@ class FlowsFile:
 
     async def load(self) -> State:
         """Return the saved state, or an empty one if the file is missing or damaged."""
-        return await on_disk(_load, self._path)
+        try:
+            return await on_disk(_load, self._path)
+        except Exception as error:  # noqa: BLE001  # The networks must start in any case.
+            SIDE_JOBS.record(SideJob.FLOWS, error)
+            return State(damaged=time.time_ns())
 
     def save(self, state: State) -> None:
         """Replace the file in the background."""

@@ -15,6 +15,7 @@ import structlog
 from agent.config import Options
 from agent.dataplane import Dataplane
 from agent.gossip import LAN, LOCAL, Gossip, GossipConfig, GossipKey, MemberState, random_name
+from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.member.parts import MEMBER_PARTS, MemberParts
 from agent.member.second_addresses import SecondAddresses
 from agent.member.state import MemberInfo, RunDirectory
@@ -148,12 +149,15 @@ class Gossiping:
                 group.create_task(esp_announcements.carry(gossip, networks.by_id, dataplane))
                 self._last_members = self._run_dir.load_members()
                 self._update_seeds()
-                group.create_task(self._save_members(gossip))
+                group.create_task(
+                    SIDE_JOBS.run(SideJob.GOSSIP_SEEDS, lambda: self._save_members(gossip))
+                )
                 group.create_task(_demote_entries(gossip, networks))
                 group.create_task(self._confirm_entries(gossip, networks))
                 group.create_task(self._follow_members(gossip, dataplane))
                 vtep = ipaddress.ip_address(addresses.data_path)
-                group.create_task(SecondAddresses(gossip, networks.by_id, dataplane, vtep).run())
+                second = SecondAddresses(gossip, networks.by_id, dataplane, vtep)
+                group.create_task(SIDE_JOBS.run(SideJob.SECOND_ADDRESSES, second.run))
                 group.create_task(started())
                 await self._session.active()
                 await self._seed_with_nodes(gossip)

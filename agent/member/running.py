@@ -25,6 +25,7 @@ from agent.gossip import Gossip
 from agent.images.fetcher import ImageFetcher
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
+from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.lifecycle.supervision import cancel, supervise
 from agent.linux import privileges
 from agent.member.certificate import expiry_problem, is_manager
@@ -346,9 +347,12 @@ class RunningMember:
         for companion in companions:
             group.create_task(companion(self.session))
         group.create_task(self._renewer.run())
-        group.create_task(self._engine.run(self.session.update_description))
+        changed = self.session.update_description
+        group.create_task(
+            SIDE_JOBS.run(SideJob.ENGINE_DESCRIPTION, lambda: self._engine.run(changed))
+        )
         group.create_task(report_long_outages(self._plugins.engine, self.session))
-        group.create_task(self._devices.run(self.session.update_description))
+        group.create_task(SIDE_JOBS.run(SideJob.DEVICES, lambda: self._devices.run(changed)))
         group.create_task(self._report_problems())
         if self._info.manager:
             group.create_task(self._notify_unseen_nodes())
@@ -460,7 +464,7 @@ class RunningMember:
         self._runner_failure = ""
         self._changes.notify()
         async with asyncio.TaskGroup() as group:
-            group.create_task(images.run())
+            group.create_task(SIDE_JOBS.run(SideJob.IMAGE_CLEANUP, images.run))
             while True:
                 await self.session.refresh_tasks()
                 self._tasks = self._parts.task_runner(host, self._runtime)
@@ -509,7 +513,7 @@ class RunningMember:
     async def _gossip_started(self) -> None:
         self._changes.notify()
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._nat.run())
+            group.create_task(SIDE_JOBS.run(SideJob.NAT, self._nat.run))
             await self.session.active()
             if self._accepted is not None and self._is_joining:
                 self._accepted.set_result(None)
@@ -591,7 +595,7 @@ class RunningMember:
 
         async def record_flows() -> None:
             self.flows = self._parts.flows(networks.local, dataplane, await recorded, flows_file)
-            await self.flows.run()
+            await SIDE_JOBS.run(SideJob.FLOWS, self.flows.run)
 
         group.create_task(record_flows())
         group.create_task(service.run(self._networks.waiting_for))

@@ -116,8 +116,9 @@ def record_rules(outcome: str, ends: str, port: str) -> tuple[str, ...]:
     for version, ip in IP.items():
         key = f"@{outcome}{version} {{ {ends.format(ip=ip)} . meta l4proto . th {port}"
         family = f"meta nfproto ipv{version}"
+        # Before Linux 5.10.234, elements that a rule adds do not get their set's counter.
         rules += (
-            f"{family} meta l4proto {_HAS_PORTS} update {key} }} return",
-            f"{family} meta l4proto != {_HAS_PORTS} update {key} & 0 }} return",
+            f"{family} meta l4proto {_HAS_PORTS} update {key} counter }} return",
+            f"{family} meta l4proto != {_HAS_PORTS} update {key} & 0 counter }} return",
         )
     return (*rules, f'counter name "{UNRECORDED}"')

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import structlog
 
+from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.lifecycle.supervision import first_of
 from agent.runtime.runtime import Runtime
 from agent.runtime.session import CommandSession
@@ -103,8 +105,10 @@ class TaskRunner:
             for task in found_tasks(self._runtime):
                 # Managers may have missed the end of a command.
                 self._service_task(task, has_image=False).report_container()
-            group.create_task(publish_logs(self._session, self._containers))
-            group.create_task(serve_commands(self._session, self._exec))
+            logs = partial(publish_logs, self._session, self._containers)
+            commands = partial(serve_commands, self._session, self._exec)
+            group.create_task(SIDE_JOBS.run(SideJob.LOGS, logs))
+            group.create_task(SIDE_JOBS.run(SideJob.EXEC, commands))
             group.create_task(self._delete_strays())
             group.create_task(self._backlog.run())
             await self._follow_assignments()

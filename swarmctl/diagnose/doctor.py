@@ -146,6 +146,8 @@ def _examine_daemon(
     client: Client, info: local_pb2.InfoResponse, progress: Callable[[str], None]
 ) -> Iterator[Check]:
     """Yield the checks of a daemon that answers, and of its cluster."""
+    for finding in info.warnings:
+        yield warning("daemon", finding.text, finding.remedy)
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
         yield from check_cgroups()
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE and info.error:
@@ -165,8 +167,6 @@ def _examine_daemon(
         yield failed("daemon", f"this node {_STATES[info.lifecycle]}: {problem.text}", remedy)
     else:
         yield passed("daemon", f"version {info.version} is running and connected to a manager")
-    for finding in info.warnings:
-        yield warning("daemon", finding.text, finding.remedy)
     if info.manager and (stalls := _ask_if_manager_hangs(client)):
         yield from judge_stalls("this node", stalls)
         text = "the other nodes cannot be checked through this manager"
@@ -188,7 +188,8 @@ def _examine_daemon(
     question = Question(host_checks=HostChecksQuestion())
     other_hosts = nodes.ask(question, *others, timeout=HOST_CHECKS_TIMEOUT) if others else ()
     facts = _collect(client, nodes, progress)
-    yield from _shortened(judge_cluster(facts))
+    shown = {f"{info.hostname}: {finding.text}" for finding in info.warnings}
+    yield from _shortened(check for check in judge_cluster(facts) if check.text not in shown)
     progress("Testing the services")
     yield from check_services(nodes, facts)
     yield from judge_other_hosts(
