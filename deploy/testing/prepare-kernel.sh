@@ -27,6 +27,8 @@ if [ ! -e "$cache/ready" ]; then
   dpkg -x "$cache"/package/*.deb "$cache/root"
   rm -rf "$cache/package"
   version=${package#linux-image-}
+  [ -e "$cache/root/lib" ] || ln -s usr/lib "$cache/root/lib"
+  find "$cache/root" -name '*.ko.xz' -exec unxz {} +  # The initramfs cannot decompress them.
   PATH=$PATH:/sbin:/usr/sbin depmod -b "$cache/root" "$version"
   echo "$version" > "$cache/ready"
 fi

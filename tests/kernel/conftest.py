@@ -2,8 +2,8 @@
 
 On this machine a test function of this folder is only a name. The first one to run boots the guest,
 which runs all that were selected; the others read their outcome from its report. Inside the guest
-(``OVERSWARM_GUEST`` is set) they are ordinary tests. A module that defines ``KERNEL_OPTIONS`` gets
-a separate guest, which boots with these.
+(``OVERSWARM_GUEST`` is set) they are ordinary tests. A module that defines ``KERNEL_OPTIONS`` or
+``KERNEL_RELEASE`` gets a separate guest, which boots with these.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import sys
 import xml.etree.ElementTree as ET
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from kernel import machine, wiretap
@@ -49,8 +49,16 @@ RELEASES = {
 }
 """The commit that each fixture provides. Building a release in the guest would take minutes."""
 
+
+class Guest(NamedTuple):
+    """The Debian release of a guest's kernel, if it is not this machine's, and its options."""
+
+    release: str = ""
+    options: tuple[str, ...] = ()
+
+
 Results = dict[str, list[tuple[str, str]]]
-_RESULTS = pytest.StashKey[dict[tuple[str, ...], Results | BaseException]]()
+_RESULTS = pytest.StashKey[dict[Guest, Results | BaseException]]()
 
 
 class GuestItem(pytest.Item):
@@ -58,14 +66,14 @@ class GuestItem(pytest.Item):
 
     line = 0
     commits: tuple[str, ...] = ()
-    kernel_options: tuple[str, ...] = ()
+    guest = Guest()
 
     def runtest(self) -> None:
         """Take the outcome from the guest's report, and boot the guest first if nobody has."""
         guests = self.config.stash.setdefault(_RESULTS, {})
-        if self.kernel_options not in guests:
-            guests[self.kernel_options] = _boot_once(self.session, self.kernel_options)
-        results = guests[self.kernel_options]
+        if self.guest not in guests:
+            guests[self.guest] = _boot_once(self.session, self.guest)
+        results = guests[self.guest]
         if isinstance(results, BaseException):
             raise results
         cases = results.get(self.name, [])
@@ -93,7 +101,10 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: Any) -> Any:
         return None
     item = GuestItem.from_parent(collector, name=name)
     item.line = obj.__code__.co_firstlineno
-    item.kernel_options = getattr(collector.module, "KERNEL_OPTIONS", ())
+    item.guest = Guest(
+        getattr(collector.module, "KERNEL_RELEASE", ""),
+        getattr(collector.module, "KERNEL_OPTIONS", ()),
+    )
     fixtures = inspect.signature(obj).parameters
     item.commits = tuple(RELEASES[fixture] for fixture in fixtures if fixture in RELEASES)
     item.add_marker(pytest.mark.kernel)
@@ -104,24 +115,20 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: Any) -> Any:
     return [item]
 
 
-def _boot_once(session: pytest.Session, kernel_options: tuple[str, ...]) -> Results | BaseException:
+def _boot_once(session: pytest.Session, guest: Guest) -> Results | BaseException:
     """Return the outcomes, or why there are none: another try would take as long to fail."""
     try:
-        return _boot(session, kernel_options)
+        return _boot(session, guest)
     except (RuntimeError, OSError, pytest.skip.Exception, pytest.fail.Exception) as error:
         return error
 
 
-def _boot(session: pytest.Session, kernel_options: tuple[str, ...]) -> Results:
+def _boot(session: pytest.Session, guest: Guest) -> Results:
     try:
-        cache = machine.prepare()
+        cache = machine.prepare(guest.release)
     except machine.UnavailableError as error:
         pytest.skip(f"needs an emulated kernel with ESP: {error}")
-    items = [
-        item
-        for item in session.items
-        if isinstance(item, GuestItem) and item.kernel_options == kernel_options
-    ]
+    items = [item for item in session.items if isinstance(item, GuestItem) and item.guest == guest]
     items.sort(key=lambda item: (item.path.stem in LAST, item.path, item.line))
     factory: Any = session.config._tmp_path_factory  # type: ignore[attr-defined]  # public as a fixture
     share = factory.mktemp("guest")
@@ -149,7 +156,7 @@ def _boot(session: pytest.Session, kernel_options: tuple[str, ...]) -> Results:
         share=share,
         environment={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "OVERSWARM_GUEST": "1"},
         timeout=TIMEOUT,
-        kernel_options=kernel_options,
+        kernel_options=guest.options,
         slow_clock=True,
     )
     figures = [f"guest: {result.seconds:.0f} s"]

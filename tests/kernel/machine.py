@@ -114,8 +114,10 @@ class Result:
     seconds: float
 
 
-def prepare() -> Path:
+def prepare(release: str = "") -> Path:
     """Return the directory with the unpacked kernel, fetching it and the emulator when missing.
+
+    ``release`` names another Debian release to take the kernel from.
 
     Raises:
         UnavailableError: they cannot be had here.
@@ -127,6 +129,7 @@ def prepare() -> Path:
             text=True,
             check=False,
             timeout=PREPARE_SECONDS,
+            env=os.environ | ({"OVERSWARM_KERNEL": release} if release else {}),
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise UnavailableError(f"{PREPARE.name}: {error}") from error
