@@ -87,7 +87,12 @@ class SecondAddresses:
         wanted = source.address if source.is_proven and source.address != vtep else None
         if wanted != accepted:
             await self._dataplane.set_second_address(vtep, wanted)
-            log.info("sender.changed", peer=str(vtep), second_address=str(wanted or ""))
+            log.info(
+                "sender.changed",
+                peer=str(vtep),
+                second_address=str(wanted or ""),
+                previous=str(accepted or ""),
+            )
 
 
 def _members(

@@ -621,6 +621,7 @@ def test_packets_from_a_second_address(world: Overlay, network: Any) -> None:
     assert site.two.plane.check().drift == 0
     site.two.plane.set_second_address(site.one.vtep, None)
     assert site.a.ping("10.0.1.3", timeout=0.5) == 0
+    site.switch.sh("nft delete table bridge nat")
     assert not wire.kinds(site.frames(), site.port)[f"vxlan {SECRET}"]
 
 

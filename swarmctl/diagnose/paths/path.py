@@ -363,7 +363,8 @@ def _judge_rejection(node: str, peer: str, probe: ProbeFacts) -> Check:
         "underlay",
         f"{node} gets no VXLAN packets from {peer} at {probe.vtep}, and rejects those from"
         f" {senders}, which is no member's address",
-        f"if {condition}, run on {host}: swarm node set-address --data-path-addr {address}",
+        f"if {condition}, open TCP 7946 on all addresses of both nodes, or run on {host}:"
+        f" swarm node set-address --data-path-addr {address}",
         "blocked",
     )
 
