@@ -70,13 +70,7 @@ class Metrics(Collector):
         ProcessCollector(registry=registry)
         PlatformCollector(registry=registry)
         GCCollector(registry=registry)
-        try:
-            # In another thread, because the host may be a name.
-            server = await asyncio.to_thread(MetricsServer, self._host, self.port, registry)
-        except OSError as error:
-            raise HostError(
-                f"cannot serve metrics on {join_address(self._host, self.port)}: {error.strerror}"
-            ) from error
+        server = await SIDE_JOBS.listen("metrics-addr", partial(self._bind, registry))
         self.port = server.server_port
         log.info("metrics.serving", address=join_address(self._host, self.port))
         self.ready.set()
@@ -86,6 +80,15 @@ class Metrics(Collector):
             self._loop = None
             # In another thread, because a scrape may be waiting for this event loop.
             await asyncio.shield(asyncio.to_thread(server.close))
+
+    async def _bind(self, registry: CollectorRegistry) -> MetricsServer:
+        try:
+            # In another thread, because the host may be a name.
+            return await asyncio.to_thread(MetricsServer, self._host, self.port, registry)
+        except OSError as error:
+            raise HostError(
+                f"cannot serve metrics on {join_address(self._host, self.port)}: {error.strerror}"
+            ) from error
 
     def collect(self) -> Iterable[Metric]:
         """Return all metrics; called in a thread of the HTTP server."""

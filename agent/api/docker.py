@@ -18,6 +18,7 @@ import struct
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import structlog
@@ -28,6 +29,7 @@ from agent.keeper.keeper import SocketKeeper
 from agent.keeper.protocol import API, Held
 from agent.lifecycle import processes
 from agent.lifecycle.api_process import ApiProcess
+from agent.lifecycle.side_jobs import SIDE_JOBS
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET, EXEC_STREAMS_DIRECTORY
 from swarm.errors import HostError
 from swarm.net.sockets import listen_dual_stack, listen_tcp, listen_unix, split_target
@@ -43,6 +45,9 @@ _ACL: Final = "system.posix_acl_access"
 
 RESTART_PAUSE: Final = 0.5
 MAX_RESTART_PAUSE: Final = 30.0
+
+REMOTE_BACKLOG: Final = 4096
+"""Number of connections that can wait at the TLS port, as at dockerd's on a default kernel."""
 
 CUT_EXEC_SECONDS: Final = 3.0
 """Pause after an uninstallation has cut an exec, before the engine gets its socket's path back.
@@ -134,21 +139,26 @@ class DockerSocket:
         await self._process.retire()
         if self._listener is None:
             return
+        local = self._listener.fileno()
+        command = [*self._command, "--listen-fd", str(local)]
+        if self._remote is None:
+            await self._serve(command, [local])
+            return
+        bind = partial(self._listen_remotely, *self._remote)
         with contextlib.ExitStack() as stack:
-            descriptors = [self._listener.fileno()]
-            command = [*self._command, "--listen-fd", str(self._listener.fileno())]
-            if self._remote is not None:
-                try:
-                    remote = self._listen_remotely(*self._remote)
-                except HostError as error:
-                    log.warning("engineapi.remote.unavailable", reason=str(error))
-                else:
-                    stack.callback(remote.close)
-                    descriptors.append(remote.fileno())
-                    command += ["--tls-fd", str(remote.fileno())]
-                    if self._tls:
-                        command += ["--tls-files", *map(str, self._tls)]
-            await self._serve(command, descriptors)
+            try:
+                remote = stack.enter_context(await bind())
+            except HostError as error:
+                log.warning("engineapi.remote.unavailable", reason=str(error))
+                async with asyncio.TaskGroup() as group:
+                    only_local = group.create_task(self._serve(command, [local]))
+                    remote = stack.enter_context(await SIDE_JOBS.listen("api-addr", bind))
+                    only_local.cancel()  # Its clients move to the process that has both sockets.
+                log.info("engineapi.remote.available")
+            command += ["--tls-fd", str(remote.fileno())]
+            if self._tls:
+                command += ["--tls-files", *map(str, self._tls)]
+            await self._serve(command, [local, remote.fileno()])
 
     async def _serve(self, command: Sequence[str], descriptors: Sequence[int]) -> None:
         backoff = Backoff(RESTART_PAUSE, MAX_RESTART_PAUSE)
@@ -165,10 +175,12 @@ class DockerSocket:
             log.warning("engineapi.failed", reason=reason, retry_in=backoff.pause)
             await asyncio.sleep(backoff.failed())
 
-    def _listen_remotely(self, host: str, port: int) -> socket.socket:
+    async def _listen_remotely(self, host: str, port: int) -> socket.socket:
         if self._tls:  # The port replaces dockerd's, so it must reach the same clients.
-            return listen_dual_stack(host, port)
-        (listener,) = listen_tcp(host, port)
+            listener = listen_dual_stack(host, port)
+        else:
+            (listener,) = listen_tcp(host, port)
+        listener.listen(REMOTE_BACKLOG)
         return listener
 
     def _listen(self) -> socket.socket:

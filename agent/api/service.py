@@ -79,6 +79,8 @@ class LocalService:
             containers_total=len(containers),
             networks=len(self._network_names()),
         )
+        if member.settings.api_addr and member.settings.api_tls:
+            response.api_tlscert = str(member.settings.api_tls.tlscert)
         convert.set_time(response.started_at, self._started_at)
         status_problem = problem_in(member.status.problem)
         if status_problem is not None:

@@ -10,10 +10,11 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
-from typing import Final
+from typing import Final, TypeVar
 
 import structlog
 
+from swarm.errors import HostError
 from swarm.reports.problems import Problem
 from swarm.util.backoff import Backoff
 
@@ -23,6 +24,10 @@ REPORT_SECONDS: Final = 600.0
 """Time for which the latest failure of a side job is reported, in seconds."""
 MAX_REASON: Final = 200
 """Maximum length of an error in a report, in characters."""
+BIND_PAUSE: Final = 1.0
+"""Pause between attempts to listen on an address that is missing or in use, in seconds."""
+
+Listener = TypeVar("Listener")
 
 log = structlog.get_logger(component="daemon")
 
@@ -55,6 +60,7 @@ class SideJobs:
     def __init__(self) -> None:
         self.is_isolating = False
         self._failures: dict[SideJob, tuple[float, str]] = {}
+        self._unbound: dict[str, Problem] = {}
 
     async def run(self, job: SideJob, work: Callable[[], Awaitable[None]]) -> None:
         """Run ``work`` until it returns or is cancelled, and start it again after each error."""
@@ -77,6 +83,26 @@ class SideJobs:
                 backoff.reset()
             await asyncio.sleep(backoff.failed())
 
+    async def listen(self, setting: str, bind: Callable[[], Awaitable[Listener]]) -> Listener:
+        """Call ``bind`` until it raises no HostError, and report the closed port meanwhile."""
+        remedy = (
+            f"the daemon keeps trying; bring the address up, free the port, or change {setting}"
+        )
+        try:
+            while True:
+                try:
+                    return await bind()
+                except HostError as error:
+                    problem = Problem(
+                        text=f"the port of {setting} is closed: {error}", remedy=remedy
+                    )
+                    if problem != self._unbound.get(setting):
+                        log.warning("listener.unavailable", setting=setting, reason=str(error))
+                    self._unbound[setting] = problem
+                await asyncio.sleep(BIND_PAUSE)
+        finally:
+            self._unbound.pop(setting, None)
+
     def record(self, job: SideJob, error: BaseException) -> None:
         """Log an unexpected error of a side job, and report it from now on."""
         log.error("side_job.failed", job=job.value, exc_info=error)
@@ -85,9 +111,9 @@ class SideJobs:
         self._failures[job] = time.monotonic(), repr(error)[:MAX_REASON]
 
     def problems(self) -> tuple[Problem, ...]:
-        """Return a problem for each side job that has failed recently."""
+        """Return a problem for each closed port, and each side job that has failed recently."""
         remedy = "it is started again; report the traceback in 'journalctl -u swarm' as a bug"
-        return tuple(
+        return tuple(self._unbound.values()) + tuple(
             Problem(text=f"the side job '{job}' has failed with {reason}", remedy=remedy)
             for job, (failed_at, reason) in sorted(self._failures.items())
             if time.monotonic() - failed_at < REPORT_SECONDS

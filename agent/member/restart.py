@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 from collections.abc import Callable
-from pathlib import Path
-from typing import Final
 
 import structlog
 
 from agent.session.events import SessionPhase
 from agent.session.service import Session
 from swarm.contract import RESTART_NOTICE
+from swarm.linux.shutdown import is_shutting_down
 from swarm.model import TaskState
 from swarm.presence import Presence, presence_of
 from swarm.timing import ANNOUNCE_TIMEOUT
-
-SYSTEMD: Final = Path("/run/systemd/system")
-"""A directory that exists if the host was booted with systemd."""
-
-_STAYING_UP: Final = frozenset({"initializing", "starting", "running", "degraded", "maintenance"})
 
 log = structlog.get_logger(component="member")
 
@@ -66,18 +59,4 @@ async def announce_restart(
 
 def host_stays_up() -> bool:
     """Return False if the host is shutting down, or if its init system no longer answers."""
-    try:
-        if SYSTEMD.is_dir():
-            return _output_of("systemctl", "is-system-running") in _STAYING_UP
-        return not _output_of("runlevel").endswith((" 0", " 6"))
-    except FileNotFoundError:
-        return True  # there is no init system to ask
-    except (OSError, subprocess.TimeoutExpired):
-        return False
-
-
-def _output_of(*command: str) -> str:
-    result = subprocess.run(
-        command, capture_output=True, text=True, timeout=ANNOUNCE_TIMEOUT, check=False
-    )
-    return result.stdout.strip()
+    return is_shutting_down() is False

@@ -13,6 +13,8 @@ import structlog
 
 from manager.rpc.access import Caller
 from manager.store import Transaction, View
+from swarm.identity.certs import Role
+from swarm.identity.origin import Origin
 
 MAX_CHANGES: Final = 10
 """Maximum number of objects listed in one audit line.
@@ -34,15 +36,17 @@ def describe(tx: Transaction) -> list[str]:
 def record(caller: Caller, changes: Sequence[str], view: View) -> None:
     """Write an audit line with the caller and the changes that it made."""
     identity = caller.peer.identity
-    log.info(
-        "audit",
-        changes=changes,
-        call=caller.call,
+    direct = Origin(
         name=_name(caller, view),
         id=identity.node_id if identity else "",
         role=identity.role.value if identity else "",
         address="local" if caller.local else caller.peer.address,
     )
+    fields = direct._asdict()
+    may_vouch = identity is not None and identity.role is Role.MANAGER
+    if may_vouch and (remote := Origin.from_metadata(caller.metadata)):
+        fields = remote._asdict() | {"via": direct.name}
+    log.info("audit", changes=changes, call=caller.call, **fields)
 
 
 def _name(caller: Caller, view: View) -> str:

@@ -5,8 +5,10 @@ Source: moby ``daemon/events.go``.
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator
+from itertools import chain
 from typing import Final
 
 from manager.rpc.access import Caller
@@ -24,8 +26,11 @@ MAX_PAST: Final = 1000
 They come from the store's commit history, which has its own limits.
 """
 
-PROGRESS_ENTRIES: Final = 64
-"""Number of log entries without an event after which a resumable stream gets the current index."""
+PROGRESS_SECONDS: Final = 0.05
+"""Pause after a resumable stream has got the current index without an event, in seconds.
+
+An index that lags behind the latest snapshot would look like a gap after the manager's restart.
+"""
 
 
 class Events:
@@ -38,20 +43,24 @@ class Events:
         self, request: pb.WatchEventsRequest, caller: Caller
     ) -> AsyncGenerator[pb.WatchEventsResponse]:
         watch = self._store.history() if request.HasField("since_ns") else self._store.watch()
-        past: deque[pb.ObjectEvent] = deque(maxlen=MAX_PAST)
+        past: deque[pb.ObjectEvent] = deque(maxlen=MAX_PAST + 1)
         while (commit := watch.next_nowait()) is not None:
             if commit.time >= request.since_ns:
                 past.extend(events_of(commit))
         resumed = request.resume_index
-        has_gap = resumed > 0 and (len(past) == MAX_PAST or not self._remembers(resumed))
+        has_gap = resumed > 0 and (len(past) > MAX_PAST or not self._remembers(resumed))
         index = self._store.index
-        yield pb.WatchEventsResponse(events=past, index=index, has_gap=has_gap)
+        yield pb.WatchEventsResponse(events=list(past)[-MAX_PAST:], index=index, has_gap=has_gap)
         is_resumable = request.HasField("resume_index")
-        async for commit in watch:
-            events = list(events_of(commit))
-            if events or (is_resumable and commit.index >= index + PROGRESS_ENTRIES):
+        async for first in watch:
+            for commit in chain([first], iter(watch.next_nowait, None)):
+                if events := list(events_of(commit)):
+                    index = commit.index
+                    yield pb.WatchEventsResponse(events=events, index=index)
+            if is_resumable and index < commit.index:
                 index = commit.index
-                yield pb.WatchEventsResponse(events=events, index=index)
+                yield pb.WatchEventsResponse(index=index)
+                await asyncio.sleep(PROGRESS_SECONDS)
 
     def _remembers(self, index: int) -> bool:
         """Return whether the history has every commit after ``index``."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import ipaddress
 from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, Generic, TypeVar
 
 from swarm.util.ip import IPAddress
@@ -47,6 +48,9 @@ class ConnectionLimiter(Generic[T]):
     def __len__(self) -> int:
         return len(self._clients)
 
+    def __iter__(self) -> Iterator[T]:
+        return iter(self._clients)
+
     @property
     def full(self) -> bool:
         return len(self._clients) >= self._limits.total
@@ -55,27 +59,31 @@ class ConnectionLimiter(Generic[T]):
         """Return whether a new client fits, or can evict one idle for over ``patience`` seconds."""
         if not self.full:
             return True
-        active, _ = next(iter(self._clients.values()))
+        excess = len(self._clients) - self._limits.total
+        active, _ = next(islice(self._clients.values(), excess, None))
         return now - active > patience
 
     def enter(self, client: T, host: str, now: float = 0.0) -> T | None:
         """Assign a connection slot to a client. Return the client evicted to make room, if any."""
         keys = _keys(host)
-        address, subnet = keys
-        evicted = None
-        if address is not None and self._counts[address] >= self._limits.address:
-            evicted = self._longest_idle(address)
-        elif subnet is not None and self._counts[subnet] >= self._limits.subnet:
-            evicted = self._longest_idle(subnet)
-        elif self.full:
-            subnets = Counter(subnet for _, (_, subnet) in self._clients.values())
-            busiest_subnet, _ = subnets.most_common(1)[0]
-            evicted = self._longest_idle(busiest_subnet)
+        evicted = self._displaced_by(keys, now)
         if evicted is not None:
             self.leave(evicted)
         self._clients[client] = now, keys
         self._counts.update(keys)
         return evicted
+
+    def _displaced_by(self, keys: tuple[Hashable, Hashable], _now: float, /) -> T | None:
+        address, subnet = keys
+        if address is not None and self._counts[address] >= self._limits.address:
+            return self._longest_idle(address)
+        if subnet is not None and self._counts[subnet] >= self._limits.subnet:
+            return self._longest_idle(subnet)
+        if not self.full:
+            return None
+        subnets = Counter(subnet for _, (_, subnet) in self._clients.values())
+        busiest_subnet, _ = subnets.most_common(1)[0]
+        return self._longest_idle(busiest_subnet)
 
     def _longest_idle(self, key: Hashable) -> T:
         """Return the client of an address or subnet that has been idle longest."""
@@ -97,6 +105,24 @@ class ConnectionLimiter(Generic[T]):
             self._counts[key] -= 1
             if not self._counts[key]:
                 del self._counts[key]
+
+
+class PatientLimiter(ConnectionLimiter[T]):
+    """Lets one address use all slots, and evicts only a client that has had ``patience`` seconds.
+
+    The caller must wait for :meth:`is_free`. Clients that it has accepted by then may exceed
+    ``total``.
+    """
+
+    def __init__(self, total: int, patience: float) -> None:
+        super().__init__(ConnectionLimits(total=total, address=total, subnet=total))
+        self._patience = patience
+
+    def _displaced_by(self, _keys: tuple[Hashable, Hashable], now: float, /) -> T | None:
+        if not self.full:
+            return None
+        oldest, (active, _) = next(iter(self._clients.items()))
+        return oldest if now - active > self._patience else None
 
 
 @dataclass(slots=True)

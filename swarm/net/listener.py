@@ -50,6 +50,8 @@ from swarm.net.limiter import ConnectionLimiter, ConnectionLimits
 from swarm.net.pacer import Pacer
 from swarm.net.relay import RelayConnection, TlsConnection, relay
 from swarm.net.sockets import (
+    NODE_TIMERS,
+    TcpTimers,
     check_unix_path,
     connect_unix,
     has_hung_up,
@@ -142,6 +144,7 @@ class ListenerLimits:
     """Maximum total number of authenticated connections."""
     member: int = 32
     """Maximum number of connections from one authenticated node or client."""
+    timers: TcpTimers = NODE_TIMERS
 
 
 class Listener(Protocol):
@@ -294,7 +297,9 @@ class TlsListener:
         if has_hung_up(sock):  # The client gave up while waiting in the backlog.
             return
         address = join_address(peer[0], peer[1])
-        client = TlsConnection(self._context, server_side=True, pacer=self._pacer)
+        client = TlsConnection(
+            self._context, server_side=True, pacer=self._pacer, timers=self.limits.timers
+        )
         try:
             if await self._handshake(client, sock, address):
                 await self._established(client, address)

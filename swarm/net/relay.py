@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from swarm.net.pacer import Pacer
-from swarm.net.sockets import set_ack_timeout, tune
+from swarm.net.sockets import NODE_TIMERS, TcpTimers, set_ack_timeout, tune
 
 WRITE_HIGH: Final = 128 * 1024
 """High-water mark of a write buffer, in bytes. Above it, the relay's other side stops reading."""
@@ -214,6 +214,7 @@ class TlsConnection(RelayConnection):
         server_side: bool,
         server_name: str | None = None,
         pacer: Pacer | None = None,
+        timers: TcpTimers = NODE_TIMERS,
     ) -> None:
         """Prepare the TLS session; clients pass the server name to verify, and to send as SNI.
 
@@ -232,10 +233,11 @@ class TlsConnection(RelayConnection):
         self._handshake_done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._failed = False
         self._pacer = pacer
+        self._timers = timers
 
     async def adopt(self, sock: socket.socket) -> None:
         try:
-            tune(sock)
+            tune(sock, self._timers)
         except OSError:
             sock.close()
             raise

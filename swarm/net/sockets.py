@@ -9,7 +9,7 @@ import os
 import socket
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from swarm.errors import HostError, InvalidArgumentError
 from swarm.linux import ipv6
@@ -262,17 +262,32 @@ def is_retransmitting(sock: socket.socket) -> bool:
     return retransmissions + probes > 0
 
 
-def tune(sock: socket.socket) -> None:
-    """Enable TCP_NODELAY, and keepalives that detect a dead peer after about a minute."""
+class TcpTimers(NamedTuple):
+    """Decides when the kernel gives up on a connection. Times are in seconds."""
+
+    idle: int
+    """Silence before the first keepalive probe."""
+    interval: int
+    probes: int
+    ack_timeout: float
+    """See :func:`set_ack_timeout`. It also cuts off a peer that does not read. Zero disables it."""
+
+
+NODE_TIMERS: Final = TcpTimers(idle=30, interval=10, probes=3, ack_timeout=60)
+"""Timers that detect a dead peer after about a minute."""
+
+
+def tune(sock: socket.socket, timers: TcpTimers = NODE_TIMERS) -> None:
+    """Enable TCP_NODELAY and keepalives."""
     for level, option, value in (
         (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
         (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
-        (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 30),
-        (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
-        (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
+        (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, timers.idle),
+        (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, timers.interval),
+        (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, timers.probes),
     ):
         sock.setsockopt(level, option, value)
-    set_ack_timeout(sock, 60)
+    set_ack_timeout(sock, timers.ack_timeout)
 
 
 def limit_segments(sock: socket.socket) -> None:

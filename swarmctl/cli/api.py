@@ -5,6 +5,7 @@ It uses no HTTP library, because importing one would take longer than most comma
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import socket
@@ -74,8 +75,12 @@ class Api:
         return _json(self._send(method, target, body, headers=headers))
 
     def stream(self, target: str) -> BinaryIO:
-        """GET a path without a timeout, and return the response body as a stream."""
-        return _content(self._send("GET", target, None, timeout=None))
+        """GET a path without a timeout, and return the response body as a stream.
+
+        Reading raises UnavailableError if the stream is cut.
+        """
+        headers = {"Connection": "close"}
+        return _content(self._send("GET", target, None, None, headers, protocol="1.1"))
 
     def _send(
         self,
@@ -84,13 +89,15 @@ class Api:
         body: object,
         timeout: float | None = CALL_TIMEOUT,
         headers: Mapping[str, str] | None = None,
+        *,
+        protocol: str = "1.0",
     ) -> BinaryIO:
         """Send a request, and return the response, which the caller must close."""
         data = b"" if body is None else json.dumps(body).encode()
         fields = {"Host": "swarm", "User-Agent": USER_AGENT, "Content-Length": len(data)}
         fields.update(headers or {})
         lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
-        head = f"{method} {target} HTTP/1.0\r\n{lines}\r\n"
+        head = f"{method} {target} HTTP/{protocol}\r\n{lines}\r\n"
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(timeout)
             try:
@@ -128,8 +135,11 @@ def _json(response: BinaryIO) -> Any:
 def _content(response: BinaryIO) -> BinaryIO:
     """Consume a response's headers and return its body stream. Raise if it reports an error."""
     status = response.readline().split(b" ", 2)
-    while response.readline().strip():
-        pass
+    headers = set()
+    while line := response.readline().strip():
+        headers.add(line.lower())
+    if b"transfer-encoding: chunked" in headers:
+        response = io.BufferedReader(_Chunks(response))
     if len(status) < 2:
         raise UnavailableError("the daemon closed the connection without responding")
     code = int(status[1])
@@ -138,6 +148,33 @@ def _content(response: BinaryIO) -> BinaryIO:
     with response:
         body = response.read()
     raise _error(code, body)
+
+
+class _Chunks(io.RawIOBase):
+    """Decodes a chunked body. Importing ``http.client`` would slow the command's start."""
+
+    def __init__(self, source: BinaryIO) -> None:
+        self._source = source
+        self._chunk = io.BytesIO()
+        self._is_complete = False
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        while not (count := self._chunk.readinto(buffer)) and not self._is_complete:
+            size = int(self._source.readline() or b"0", 16)
+            self._chunk = io.BytesIO(self._source.read(size))
+            if not self._source.readline():
+                raise UnavailableError(
+                    "the connection to the daemon broke off: run the command again"
+                )
+            self._is_complete = size == 0
+        return count
+
+    def close(self) -> None:
+        self._source.close()
+        super().close()
 
 
 def _error(status: int, body: bytes) -> SwarmError:

@@ -15,9 +15,11 @@ import uvloop
 
 from swarm.contract import API_PID_FILE, RETIRED_API_PID_FILE
 from swarm.linux import libc
+from swarm.linux.shutdown import is_shutting_down
 from swarm.process.footprint import imported
 from swarm.process.log import LEVELS, configure
 from swarmctl.engineapi.server import ApiServer
+from swarmctl.engineapi.transport.streams import race
 
 
 def main() -> int:
@@ -57,8 +59,14 @@ def main() -> int:
 
 async def _serve(server: ApiServer, on_retired: Callable[[], None]) -> None:
     loop = asyncio.get_running_loop()
+    signalled = asyncio.Event()
+
+    def on_signal() -> None:
+        server.retire()
+        signalled.set()
+
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, server.retire)
+        loop.add_signal_handler(number, on_signal)
     # Retire if the daemon crashes, so that clients queue on the socket until it restarts. The PID
     # is not a flag, because a downgrade starts an older API process that would reject it.
     if parent := os.environ.get("SWARM_API_PARENT"):
@@ -72,4 +80,13 @@ async def _serve(server: ApiServer, on_retired: Callable[[], None]) -> None:
             loop.add_reader(ended, parent_exited)
         except ProcessLookupError:
             server.retire()
-    await server.run(on_retired)
+    await race(server.run(on_retired), _wait_for_shutdown(signalled))
+
+
+async def _wait_for_shutdown(signalled: asyncio.Event) -> None:
+    """Return after a signal that belongs to the host's shutdown, when no successor will come."""
+    while True:
+        await signalled.wait()
+        signalled.clear()
+        if await asyncio.to_thread(is_shutting_down):
+            return

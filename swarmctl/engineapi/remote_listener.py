@@ -24,19 +24,36 @@ from cryptography import x509
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.docker.tls_files import authorities
 from swarm.identity.certs import CertificateError, Credentials, Identity, Role, identity_of
+from swarm.identity.origin import OPERATOR_ROLE, Origin
+from swarm.net.limiter import PatientLimiter
 from swarm.net.listener import CloseReason, ListenerLimits, TlsListener
 from swarm.net.relay import CLOSE_TIMEOUT, RelayConnection, TlsConnection, relay
+from swarm.net.sockets import TcpTimers
 from swarm.net.tls import peer_chain
 from swarmctl.engineapi.access import reading_request
 from swarmctl.engineapi.errors import RefusedError
-from swarmctl.engineapi.transport.connection import Connections
+from swarmctl.engineapi.transport.connection import HEAD_SECONDS, Connections
 from swarmctl.engineapi.transport.exchange import Exchange, format_refusal
 from swarmctl.engineapi.transport.streams import Stream
+from swarmctl.engineapi.upstream.daemon import REMOTE_CLIENT
 
 LEAVE_SECONDS: Final = 10.0
 """How long a client that has made this node leave its swarm stays connected for the response."""
 
-_LIMITS: Final = ListenerLimits(member=256)
+MAX_HANDSHAKES: Final = 1024
+"""Number of unfinished handshakes at which further connections wait in the backlog."""
+
+HANDSHAKE_PATIENCE: Final = 3.0
+"""Seconds after which the oldest handshake must make room for a waiting connection."""
+
+_LIMITS: Final = ListenerLimits(
+    handshake=HEAD_SECONDS,
+    first_byte=HEAD_SECONDS,
+    patience=HANDSHAKE_PATIENCE,
+    timers=TcpTimers(idle=15, interval=15, probes=9, ack_timeout=0),
+)
+"""The timeouts are dockerd's. Like dockerd, this port does not limit authenticated clients."""
+
 _REVOKED: Final = "this certificate was revoked, or is not for clients"
 _EXPIRED: Final = "this certificate has expired: create another with 'swarm client-cert create'"
 _NO_ACCESS: Final = (
@@ -51,10 +68,10 @@ log = structlog.get_logger(component="engineapi")
 
 
 class _User(NamedTuple):
-    """An authenticated client. ``label`` names it in the log."""
+    """An authenticated client of the swarm."""
 
     identity: Identity
-    label: str
+    origin: Origin
     expires: datetime
 
 
@@ -81,6 +98,7 @@ class RemoteListener(TlsListener):
             sockets=[listener],
             limits=_LIMITS,
         )
+        self._handshakes = PatientLimiter(MAX_HANDSHAKES, HANDSHAKE_PATIENCE)
         self._operator = operator
         self._authorities = authorities(operator) if operator else set()
         self._verified: set[x509.Certificate] = set()
@@ -98,6 +116,12 @@ class RemoteListener(TlsListener):
         self._leaving: set[RelayConnection] = set()
         """The connections whose last request tells this node to leave the swarm."""
         self._has_left = False
+
+    def close(self) -> None:
+        """Stop listening. A stalled handshake must not keep a retired process alive."""
+        super().close()
+        for handshake in self._handshakes:
+            handshake.cancel()
 
     def reload(self, credentials: Credentials) -> None:
         if self._operator is None:
@@ -170,8 +194,8 @@ class RemoteListener(TlsListener):
             self._reject(CloseReason.SUBJECT, address, error)
             return
         if identity is None:
-            label = f"{certificate.subject.rfc4514_string()} at {address}"
-            await self._serve_http(client, partial(_log_change, label))
+            origin = Origin(certificate.subject.rfc4514_string(), "", OPERATOR_ROLE, address)
+            await self._serve_http(client, partial(_attribute_change, origin))
             return
         if identity.node_id not in self._names:  # The certificate may be new.
             with contextlib.suppress(RefusedError):
@@ -182,7 +206,8 @@ class RemoteListener(TlsListener):
         elif identity.role not in {Role.READER, Role.ADMINISTRATOR}:
             await _refuse(client, _NO_ACCESS)
         else:
-            user = _User(identity, f"{name} at {address}", certificate.not_valid_after_utc)
+            origin = Origin(name, identity.node_id, identity.role.value, address)
+            user = _User(identity, origin, certificate.not_valid_after_utc)
             self._members[client] = identity.node_id
             try:
                 await self._serve_http(client, partial(self._authorise, client, user))
@@ -242,15 +267,18 @@ class RemoteListener(TlsListener):
             exchange.head = reading_request(head)
             exchange.ignore_body()
             return
-        _log_change(user.label, exchange)
+        _attribute_change(user.origin, exchange)
         if head.method == "POST" and head.path.endswith("/swarm/leave"):
             exchange.keep_alive = False
             self._leaving.add(client)
 
 
-def _log_change(label: str, exchange: Exchange) -> None:
+def _attribute_change(origin: Origin, exchange: Exchange) -> None:
+    """Name the client of a request in this node's log, and in calls to the managers."""
     head = exchange.head
     if head.method not in {"GET", "HEAD"}:
+        REMOTE_CLIENT.set(origin)
+        label = f"{origin.name} at {origin.address}"
         log.info("remote.request", client=label, request=f"{head.method} {head.path}")
 
 

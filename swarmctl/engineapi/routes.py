@@ -173,7 +173,7 @@ class Dispatcher:
             await proxy.relay(exchange, exchange.upstream)
             return
         if head.method == "GET" and head.path.startswith(PREFIX):
-            exchange.follows = True
+            exchange.follows = exchange.reconnects = True
             await proxy.forward(exchange, head, await self._page.open_socket(), is_movable=False)
             return
         # The swarm command polls with GET, and a stream reconnects long after its request.

@@ -3,19 +3,37 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import fcntl
 import hashlib
 import os
+import re
 import signal
 import subprocess
+import sys
 import time
+from functools import partial
+from pathlib import Path
+from socket import (
+    AF_INET6,
+    IPPROTO_TCP,
+    SOCK_STREAM,
+    TCP_KEEPCNT,
+    TCP_KEEPIDLE,
+    TCP_KEEPINTVL,
+    TCP_USER_TIMEOUT,
+    fromfd,
+)
 
 import pytest
 from support.docker.docker_clients import docker_lab
+from support.docker.operator_ca import OperatorCa
 from support.lab import releases
 from support.waiting import eventually
 
 from swarm.contract import DOCKER_SOCKET, EXEC_STREAMS_DIRECTORY
+from swarm.linux import libc
+from swarmctl.engineapi.remote_listener import MAX_HANDSHAKES
 from swarmctl.lab import processes
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(600)]
@@ -69,10 +87,29 @@ STREAMS = {
 """A script for each kind of stream, and its exit status."""
 
 FINITE = ("dump", "restore", "terminal", "run", "save", "copy", "upload", "build")
+REMOTE = (*FINITE, "logs", "events")
+ENGINE_PORT = 2375
+
+STRANGERS = """
+import contextlib, resource, socket, ssl, sys
+resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
+out = ssl.MemoryBIO()
+with contextlib.suppress(ssl.SSLWantReadError):
+    ssl.create_default_context().wrap_bio(ssl.MemoryBIO(), out, False, "x").do_handshake()
+hello = out.read()
+held = [socket.create_connection(("192.0.2.1", 2376)) for _ in range(2000)]
+for sock in held:
+    with contextlib.suppress(OSError):
+        sock.send(hello)
+with contextlib.suppress(OSError):
+    held[-1].recv(1)
+print("stalled", flush=True)
+sys.stdin.read()
+"""
 
 
 class Node:
-    """A manager with an engine, which clients reach in three ways."""
+    """A manager with an engine, which clients reach in four ways."""
 
     def __init__(self, hosts, folder):
         self.lab = hosts.lab
@@ -88,6 +125,16 @@ class Node:
                 "DOCKER_CERT_PATH": folder / "admin",
             },
         }
+        self.sockets["engine-tls"] = self.sockets["tls"] | {
+            "DOCKER_HOST": f"tcp://{self.lab.state.require('m1').address}:{ENGINE_PORT}",
+            "DOCKER_CERT_PATH": folder / "operator",
+        }
+
+    def shell(self, script, socket="ours"):
+        variables = (f"{name}={value}" for name, value in self.sockets[socket].items())
+        result = self.lab.run("m1", "env", *variables, "bash", "-ec", script, timeout=200)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def swarm(self, *words):
         result = self.lab.run("m1", "swarm", *words)
@@ -203,9 +250,16 @@ def kill_group(client):
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with docker_lab("streams", "m1") as hosts:
+    folder = tmp_path_factory.mktemp("node")
+    ca = OperatorCa()
+    (folder / "operator").mkdir()
+    for name, content in zip(("ca", "cert", "key"), (ca.pem, *ca.issue()), strict=True):
+        (folder / "operator" / f"{name}.pem").write_bytes(content)
+    files = (f"--{key}={path}" for key, path in ca.write_server_files(folder)._asdict().items())
+    flags = (f"-H=tcp://0.0.0.0:{ENGINE_PORT}", "--tlsverify", *files)
+    with docker_lab("streams", "m1", flags=flags) as hosts:
         hosts.form("m1")
-        node = Node(hosts, tmp_path_factory.mktemp("node"))
+        node = Node(hosts, folder)
         node.certificate("admin")
         hosts.docker("m1", "run", "-d", "--name=box", "--network=none", "busybox", "sleep", "9000")
         yield node
@@ -248,7 +302,7 @@ def test_every_stream_survives(node, clients, before, during):
     for socket in ("engine", "ours"):
         clients.open(socket, STREAMS)
     if not before and during.endswith("start"):  # Remote access needs the daemon.
-        clients.open("tls", FINITE)
+        clients.open("tls", REMOTE)
     for step in during.split():
         getattr(node, step)()
     clients.assert_intact()
@@ -280,6 +334,99 @@ def test_each_swarm_event_is_shown_once(node):
             assert_shown(number.name)
 
 
+def tcp_timers(pid, port):
+    """Return the timers of a process's connections on a port, read from copies of its sockets."""
+    options = (TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_KEEPCNT, TCP_USER_TIMEOUT)
+    pidfd_getfd = partial(ctypes.CDLL(None).syscall, 438)
+    timers = set()
+    with contextlib.ExitStack() as stack:
+        process = libc.pidfd_open(pid)
+        stack.callback(os.close, process)
+        for path in Path(f"/proc/{pid}/fd").iterdir():
+            if (copy := pidfd_getfd(process, int(path.name), 0)) < 0:
+                continue
+            stack.callback(os.close, copy)
+            if not Path(f"/proc/self/fd/{copy}").is_socket():
+                continue
+            with contextlib.suppress(OSError), fromfd(copy, AF_INET6, SOCK_STREAM) as sock:
+                values = tuple(sock.getsockopt(IPPROTO_TCP, option) for option in options)
+                if sock.getpeername() and sock.getsockname()[1] == port:
+                    timers.add(values)
+    return timers
+
+
+@pytest.mark.parametrize("outage", [2, pytest.param(80, marks=pytest.mark.release)])
+def test_both_tls_ports_wait_for_a_paused_reader_and_a_broken_network(node, clients, outage):
+    """Equal timers show what the short outage cannot."""
+    for socket in ("engine", "engine-tls", "tls"):
+        clients.open(socket, ("dump", "restore", "logs", "events"))
+    timers = {}
+    for port in (ENGINE_PORT, processes.API_PORT):
+        sockets = ("ss", "-Htnp", "state", "established", f"sport = {port}")
+        listing = subprocess.check_output(
+            ["nsenter", f"--net={node.lab.state.netns('m1')}", *sockets]
+        )
+        timers[port] = tcp_timers(int(re.search(rb"pid=(\d+)", listing)[1]), port)
+    assert timers[processes.API_PORT] == timers[ENGINE_PORT] != set()
+    rule = f"tcp dport {ENGINE_PORT}-{processes.API_PORT} drop"
+    node.shell(
+        f"nft 'table ip cut {{ chain c {{ type filter hook input priority 0; {rule}; }}; }}'"
+    )
+    node.retire()
+    node.emit_event()
+    node.shell(f"sleep {outage}; nft delete table ip cut")
+    clients.assert_intact()
+
+
+def test_a_burst_of_requests_passes_stalled_handshakes(node):
+    def burst(socket):
+        return node.shell(
+            "cd $DOCKER_CERT_PATH; curl -sS --noproxy '*' -Z --parallel-immediate"
+            " --parallel-max 200 --cacert ca.pem --cert cert.pem --key key.pem"
+            ' "https${DOCKER_HOST#tcp}/_ping?[1-200]"',
+            socket,
+        )
+
+    def megabytes():
+        return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) / 256
+
+    node.start()
+    assert burst("tls") == burst("engine-tls") == 200 * "OK"
+    eventually(lambda: len(node.api_processes()), 1)
+    (pid,) = node.api_processes()
+    before = megabytes()
+    command, env = node.lab.argv("m1", [sys.executable, "-c", STRANGERS])
+    with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as crowd:
+        assert crowd.stdout.readline() == b"stalled\n"
+        assert burst("tls") == 200 * "OK"
+        stack = "services: {web: {image: busybox, deploy: {replicas: 0}}}"
+        deploy = f"echo '{stack}' | docker stack deploy --resolve-image never -c - shop"
+        assert "Creating service shop_web" in node.shell(deploy, "tls")
+        assert len(list(Path(f"/proc/{pid}/fd").iterdir())) < MAX_HANDSHAKES + 200
+        assert megabytes() - before < 150
+        node.retire()
+        eventually(node.api_processes, lambda pids: pid not in pids)
+
+
+def test_a_cut_log_of_a_service_with_a_terminal_fails(node):
+    node.start()
+    node.shell(
+        "docker service create -qt --name tty --no-resolve-image busybox sh -c 'echo up; sleep 900'"
+    )
+    with contextlib.ExitStack() as stack:
+        followers = []
+        for program in ("docker", "swarm"):
+            command, env = node.lab.argv("m1", [program, "service", "logs", "--raw", "-f", "tty"])
+            client = stack.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.PIPE))
+            stack.callback(client.kill)
+            assert client.stdout.readline().strip() == b"up"
+            followers.append(client)
+        node.lab.kill("m1")
+        assert [client.wait(120) for client in followers] == [1, 1]
+    node.start()
+    node.shell("docker service rm tty")
+
+
 def test_no_command_succeeds_if_the_api_process_is_killed(node, clients):
     clients.open("ours", ("terminal", "restore", "logs"))
     clients.open("tls", ("dump",))
@@ -289,7 +436,7 @@ def test_no_command_succeeds_if_the_api_process_is_killed(node, clients):
 
 
 @pytest.mark.release
-def test_a_retired_process_ends_remote_logs_and_still_checks_certificates(node, clients):
+def test_a_retired_process_keeps_remote_logs_and_still_checks_certificates(node, clients):
     clients.open("tls", ("logs", "events", "restore"))
     records = node.lab.state.run_dir("m1") / EXEC_STREAMS_DIRECTORY
     others = set(records.iterdir())
@@ -297,13 +444,12 @@ def test_a_retired_process_ends_remote_logs_and_still_checks_certificates(node, 
     (record,) = set(records.iterdir()) - others
     before = set(node.api_processes())
     node.retire()
-    eventually(clients.ended, {("tls", "logs"), ("tls", "events")})
-    assert "unexpected EOF" in clients.errors("tls", "events")
+    eventually(lambda: set(node.api_processes()) - before, bool)
 
     node.swarm("client-cert", "revoke", "laptop")
     curl = ("curl", "--unix-socket", str(node.sockets["ours"]["SOCKET"]))
     inspect = (*curl, f"x/exec/{record.name}/json")
     eventually(lambda: node.lab.run("m1", *inspect).stdout, lambda text: "be incomplete" in text)
     failed = {kind for (_, kind), (status, _) in clients.finish().items() if status}
-    assert failed == {"logs", "terminal"}
+    assert failed == {"terminal"}
     eventually(node.api_processes, before.isdisjoint)

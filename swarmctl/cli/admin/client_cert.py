@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from swarm.api.overswarm.v1 import scheduler_pb2
+from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
 from swarm.client import Client
 from swarm.errors import HostError, PreconditionError
 from swarm.identity.authority import new_key_and_csr
@@ -107,6 +107,12 @@ def create(
     else:
         kind = f"cannot be renewed, and expires at {expires}"
     click.echo(f"This certificate {kind}.", err=True)
+    if docker and (shown := client.local.Info(local_pb2.InfoRequest()).api_tlscert):
+        click.echo(
+            f"Warning: this host's TLS port shows your own certificate, {shown}. To connect to it,"
+            f" replace {directory / 'ca.pem'} with the CA that has signed that certificate.",
+            err=True,
+        )
 
 
 @client_cert.command()

@@ -36,6 +36,11 @@ _OBJECT_FILTERS: Final = (
     "config", "container", "daemon", "image", "network",
     "node", "plugin", "secret", "service", "volume",
 )  # fmt: skip
+_SWARM_VALUES: Final = {
+    "type": frozenset({"config", "network", "node", "secret", "service"}),
+    "event": frozenset({"create", "update", "remove"}),
+    "scope": frozenset({"swarm"}),
+}
 
 log = structlog.get_logger(component="engineapi")
 
@@ -71,9 +76,14 @@ async def follow(call: Call) -> StreamResponse:
             async with asyncio.TaskGroup() as group:
                 if has_engine_part:
                     group.create_task(copy_from_engine(write))
-                group.create_task(copy_from_swarm(write))
-        except* ConnectionError:
-            pass  # the client has disconnected
+                if needs_swarm(filters):
+                    group.create_task(copy_from_swarm(write))
+                elif until is None:  # The stream stays open even if no event can match.
+                    await asyncio.Future[None]()
+                else:
+                    await asyncio.sleep((until - time.time_ns()) / SECOND)
+        except* ConnectionError as errors:
+            raise errors.exceptions[0] from None
         except* RefusedError as errors:
             log.warning("events.ended", reason=str(errors.exceptions[0]))
             raise errors.exceptions[0] from None
@@ -81,6 +91,16 @@ async def follow(call: Call) -> StreamResponse:
     return StreamResponse(
         content_type=content_type, produce=produce, follows=follows, is_resumable=True
     )
+
+
+def needs_swarm(filters: Mapping[str, Sequence[str]]) -> bool:
+    """Return whether any of the swarm's events can pass the filters."""
+    for name, possible in _SWARM_VALUES.items():
+        if filters.get(name) and possible.isdisjoint(filters[name]):
+            return False
+    # The label filter looks at an event's attributes, and the swarm's include no labels.
+    keys = (label.partition("=")[0] for label in filters.get("label", ()))
+    return all(key == "name" or key.endswith((".old", ".new")) for key in keys)
 
 
 def matches(event: events_pb2.ObjectEvent, filters: Mapping[str, Sequence[str]]) -> bool:
@@ -101,7 +121,8 @@ async def _swarm_events(call: Call, until: int | None) -> AsyncGenerator[events_
     """Yield the swarm's events, retrying whenever no manager is running on this node.
 
     Raises:
-        RefusedError: the manager no longer has all events of such a pause.
+        RefusedError: the manager no longer has all events of such a pause, or ``until`` falls
+            into one.
     """
     position = call.exchange.position
     end = math.inf if until is None else until
@@ -134,10 +155,12 @@ async def _swarm_events(call: Call, until: int | None) -> AsyncGenerator[events_
                             yield event
                     position["swarm_index"] = message.index
                     if is_last:
-                        break
+                        return
         if has_gap:
             raise RefusedError(503, "the manager no longer has all events that this stream missed")
         if is_last:
+            if "swarm_index" in position and (await call.daemon.info()).manager:
+                raise RefusedError(503, "the manager did not send the last events of this stream")
             return
         await asyncio.sleep(min(backoff.failed(), remaining()))
 

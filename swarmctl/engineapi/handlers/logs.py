@@ -62,6 +62,10 @@ async def _logs(call: Call, spec: specs_pb2.TaskSpec, selector: pb.LogSelector) 
         except RefusedError as error:  # the HTTP status has already been sent
             text = f"Error grabbing logs: {error.detail or error}\n".encode()
             await write(text if tty else error_frame(text))
+            # Without frames, only a broken response is an error. As on Docker, the manager's
+            # warning about unreachable nodes ends a response normally.
+            if tty and not error.detail.startswith("warning:"):
+                raise
 
     return StreamResponse(content_type=content_type, produce=produce, follows=options.follow)
 

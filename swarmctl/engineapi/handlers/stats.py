@@ -69,10 +69,13 @@ async def stats(call: Call) -> Response | StreamResponse:
             return await call.ask_engine()  # for the engine's own error response
 
     async def produce(write: Write) -> None:
-        with contextlib.suppress(EngineError):  # The container has just been removed.
+        try:
             async with contextlib.aclosing(open_stream()) as samples:
                 async for sample in samples:
                     await write(await container.complete(sample))
+        except EngineError as error:
+            if error.code != 404:  # A container's removal is the normal end of its stream.
+                raise
 
     return StreamResponse(content_type=JSON_TYPE, produce=produce, follows=True, is_resumable=True)
 

@@ -18,8 +18,8 @@ from swarmctl.engineapi.transport.head import is_one_head, parse_head_untrusted,
 from swarmctl.engineapi.transport.responses import answer
 from swarmctl.engineapi.transport.streams import ClientStream, HangUpWatcher, Interrupt, Stream
 
-HEAD_SECONDS: Final = 30.0
-"""Timeout for the request line and headers, counted from their first byte."""
+HEAD_SECONDS: Final = 300.0
+"""Timeout for the request line and headers, counted from their first byte, as in dockerd."""
 
 LINGER_SECONDS: Final = 0.5
 """How long to drain input before closing, so that a client in mid-upload gets the response."""
@@ -105,12 +105,16 @@ class Connections:
         return sockets
 
     async def hand_over(self, successor: Stream) -> None:
-        """Pass on the requests that can move, and break off other streams that might never end."""
+        """Pass on the requests that can move, and break off other streams that might never end.
+
+        A remote client's stream can never move, so it stays here unless that client reconnects.
+        """
         for exchange in tuple(self._exchanges):
             await successor.wait_writable()
             if exchange not in self._exchanges or exchange.client.is_abandoned:
                 continue
             connection = self._clients[exchange.client]
+            is_expendable = exchange.reconnects or (exchange.follows and connection.is_local)
             if connection.is_local and exchange.can_move():
                 try:
                     succession.send(successor, exchange)
@@ -118,7 +122,7 @@ class Connections:
                     log.warning("succession.failed", reason=str(error))
                 else:
                     connection.task.cancel()
-            elif exchange.follows and exchange.is_response_started:
+            elif is_expendable and exchange.is_response_started:
                 log.info("stream.ended", path=exchange.head.path[:256])
                 connection.task.cancel()
 

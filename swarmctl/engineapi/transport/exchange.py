@@ -52,6 +52,7 @@ class Exchange:
         is_response_started: whether it is too late to send an error response.
         is_response_complete: whether the whole response has been sent.
         follows: whether the response waits for future data, which the client can ask for again.
+        reconnects: whether the client asks again by itself if the response breaks off.
         can_move: returns whether another process could continue the request at this moment. It
             would get the next three attributes.
         position: how far the response has got, as JSON. Its keys are up to the handler or proxy.
@@ -78,6 +79,7 @@ class Exchange:
         self.is_response_started = False
         self.is_response_complete = False
         self.follows = False
+        self.reconnects = False
         self.can_move: Callable[[], bool] = never
         self.position: dict[str, Any] = {}
         self.upstream: Stream | None = None

@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from support.docker.operator_ca import OperatorCa
 from support.waiting import eventually, until
 
 from agent.api.docker import DockerSocket
@@ -26,6 +27,7 @@ from agent.config import Options
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.protocol import CONTROL_SOCKET
 from agent.lifecycle import api_process, processes
+from agent.lifecycle.side_jobs import SIDE_JOBS
 from swarm.contract import API_PID_FILE, DOCKER_SOCKET
 from swarmctl.lab.processes import start_time, wait_until
 
@@ -235,3 +237,20 @@ async def test_the_group_of_the_daemons_socket_may_use_it_too() -> None:
                     stderr=asyncio.subprocess.DEVNULL,
                 )
                 assert await process.wait() == code
+
+
+async def test_the_tls_port_opens_as_soon_as_it_is_free(tmp_path):
+    ca = OperatorCa()
+    files = {f"api_{key}": path for key, path in ca.write_server_files(tmp_path)._asdict().items()}
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        host, port = other.getsockname()
+        async with running(tmp_path, api_addr=f"{host}:{port}", **files):
+            assert await status_line(tmp_path / DOCKER_SOCKET)
+            (problem,) = SIDE_JOBS.problems()
+            assert f"{port}: address already in use" in problem.text
+            other.close()
+            await until(lambda: not SIDE_JOBS.problems())
+            reader, writer = await asyncio.open_connection(host, port, ssl=ca.client(ca.issue()))
+            with contextlib.closing(writer):
+                writer.write(REQUEST)
+                assert await reader.readline() == await status_line(tmp_path / DOCKER_SOCKET)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import structlog.testing
 
-from manager.rpc.audit import MAX_CHANGES
+from manager.rpc.access import Caller
+from manager.rpc.audit import MAX_CHANGES, record
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
+from swarm.identity.certs import Identity, PeerIdentity, Role
+from swarm.identity.origin import Origin
 
 
 @pytest.fixture
@@ -68,3 +72,14 @@ async def test_many_changes_have_one_short_line(swarm: Any, lines: list[Any]) ->
     (line,) = audited(lines)
     assert line["changes"][0].startswith("create task web.1.")
     assert line["changes"][MAX_CHANGES:] == ["and 90 more"]
+
+
+@pytest.mark.parametrize(("role", "name"), [(Role.MANAGER, "Büro, ci"), (Role.DEPLOYER, "")])
+def test_only_a_manager_may_name_another_client(lines, role, name):
+    peer = PeerIdentity(
+        address="192.0.2.1:1", identity=Identity(node_id="a", cluster_id="c", role=role)
+    )
+    origin = Origin("Büro, ci", "", "operator", "192.0.2.9:9")
+    view = SimpleNamespace(nodes={}, clusters=SimpleNamespace(all=tuple))
+    record(Caller.of(peer, [origin.to_metadata()]), [], view)
+    assert [line["name"] for line in audited(lines)] == [name]

@@ -6,13 +6,16 @@ import asyncio
 import re
 import ssl
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from dataclasses import replace
 from datetime import UTC, datetime
+from pathlib import Path
 from socket import create_connection
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 from support.docker.operator_ca import OperatorCa
 
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
@@ -244,6 +247,73 @@ class TestWithTheOperatorsFiles:
         assert (await ask(port, reader, self.READ)).startswith("HTTP/1.1 200")
         assert "read-only" in await ask(port, reader, self.WRITE)
         assert "does not grant access" in await ask(port, deployer, self.READ)
+
+    async def test_a_certificate_that_only_verifies_is_not_the_operators(
+        self, port, ca, monkeypatch
+    ):
+        """A company's CA that is the swarm's root has also signed unrelated certificates."""
+        company = OperatorCa()
+        credentials = remote.RemoteAccess._credentials
+
+        async def with_company_root(*arguments):
+            return replace(await credentials(*arguments), root_pem=company.pem)
+
+        monkeypatch.setattr(remote.RemoteAccess, "_credentials", with_company_root)
+        with capture_logs() as lines, suppress(ConnectionError):
+            assert await ask(port, ca.client(company.issue()), self.READ) == ""
+        assert "certificate_subject" in str(lines)
+
+    async def test_the_audit_log_names_each_client(self, swarm, port, ca):
+        laptop = await certificate(swarm, "laptop", docker="full")
+        laptop.load_verify_locations(cadata=ca.pem.decode())
+        laptop.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        for name, context in {"laptop": laptop, "CN=client": ca.client(ca.issue())}.items():
+            await swarm.network("blue")
+            with capture_logs() as lines:
+                await ask(port, context, "DELETE /networks/blue HTTP/1.1")
+            (line,) = [line for line in lines if line["event"] == "audit"]
+            assert (line["name"], line["address"].partition(":")[0]) == (name, "127.0.0.1")
+            assert "via" in line
+
+    @pytest.mark.parametrize(
+        ("options", "is_accepted"),
+        [
+            ("", True),
+            ("-newkey rsa:1024", False),
+            (
+                (
+                    "-subj /CN=ca -addext authorityKeyIdentifier=none"
+                    " -addext subjectKeyIdentifier=none"
+                ),
+                False,
+            ),
+            ("-addext keyUsage=keyEncipherment", False),
+            ("-addext extendedKeyUsage=anyExtendedKeyUsage", False),
+            ("-addext nsCertType=server", False),
+        ],
+    )
+    async def test_the_manuals_command_predicts_who_gets_in(
+        self, port, ca, tls_files, tmp_path, options, is_accepted
+    ):
+        folder = tmp_path / "client"
+        folder.mkdir()
+
+        async def succeeds(script):
+            return await (await asyncio.create_subprocess_shell(script, cwd=folder)).wait() == 0
+
+        new = "openssl req -x509 -config /dev/null -nodes -newkey rsa:2048"
+        assert await succeeds(
+            f"{new} -subj /CN=ca -addext basicConstraints=CA:TRUE -keyout ca.key -out ca.pem &&"
+            f"{new} -subj /CN=ci -CA ca.pem -CAkey ca.key -keyout key.pem -out cert.pem {options}"
+        )
+        tls_files.tlscacert.write_bytes((folder / "ca.pem").read_bytes())
+        manual = (Path(__file__).parents[3] / "docs/operations/tls-port.md").read_text()
+        assert await succeeds(re.search("openssl verify .*", manual)[0]) is is_accepted
+        context = ca.client(None)
+        context.set_ciphers("DEFAULT:@SECLEVEL=0")
+        context.load_cert_chain(folder / "cert.pem", folder / "key.pem")
+        with nullcontext() if is_accepted else pytest.raises(OSError, match=r"alert|reset"):
+            assert self.ADMITTED in await ask(port, context, self.WRITE)
 
     async def test_a_worker_serves_them_too(self, port, ca, monkeypatch):
         async def info(_, **__):

@@ -58,12 +58,12 @@ class DockerLab:
 
 
 @contextlib.contextmanager
-def docker_lab(purpose: str, *hosts: str) -> Iterator[DockerLab]:
+def docker_lab(purpose: str, *hosts: str, flags=()) -> Iterator[DockerLab]:
     """Provide hosts that are in no swarm; their engines have the image ``busybox``."""
     require_engine()
     with clean_lab(purpose) as lab:
         lab.build(hosts)
-        engines = start_engines(lab, hosts)
+        engines = start_engines(lab, hosts, *flags)
         try:
             for engine in engines.values():
                 engine.docker("tag", IMAGE, "busybox")

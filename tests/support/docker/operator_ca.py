@@ -28,11 +28,11 @@ class OperatorCa:
         self._chain = self.pem if parent else b""
 
     def issue(self, *, purpose="client", days=1):
-        """Return a new certificate and its key. A server's is for the loopback addresses."""
+        """Return a new certificate and its key. A server's is for loopback and a lab's m1."""
         key = ec.generate_private_key(ec.SECP256R1())
         extensions = [x509.ExtendedKeyUsage([_PURPOSES[purpose]])] if purpose else []
         if purpose == "server":
-            names = [x509.IPAddress(ip_address(text)) for text in ("127.0.0.1", "::1")]
+            names = [x509.IPAddress(ip_address(text)) for text in ("127.0.0.1", "::1", "192.0.2.1")]
             extensions.append(x509.SubjectAlternativeName(names))
         name = x509.Name.from_rfc4514_string(f"CN={purpose}")
         key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())

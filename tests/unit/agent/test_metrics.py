@@ -11,15 +11,16 @@ from typing import Any
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
+from support.waiting import until
 
 from agent.dataplane.kernel.conntrack_usage import Usage
 from agent.dataplane.model import DataplaneStats
 from agent.gossip import LOCAL, Gossip, GossipConfig, GossipKey
+from agent.lifecycle.side_jobs import SIDE_JOBS
 from agent.member.manager_client import ClusterStatus
 from agent.member.status import Lifecycle
 from agent.metrics import Metrics
 from agent.session.events import SessionPhase
-from swarm.errors import HostError
 from swarm.reports.facts import PeerFacts
 from swarm.reports.flows import RecordingFacts
 
@@ -208,10 +209,15 @@ async def test_the_server_does_not_look_up_the_name_of_its_address(monkeypatch, 
     assert metrics.port
 
 
-async def test_error_for_a_port_in_use_has_the_address() -> None:
+async def test_a_port_in_use_is_reported_until_it_is_free() -> None:
     first = Metrics(member_with(None), "127.0.0.1", 0)
     async with asyncio.TaskGroup() as group:
         served = await serving(first, group)
-        with pytest.raises(HostError, match=f"127.0.0.1:{first.port}"):
-            await Metrics(member_with(None), "127.0.0.1", first.port).run()
+        second = Metrics(member_with(None), "127.0.0.1", first.port)
+        waiting = group.create_task(second.run())
+        await until(SIDE_JOBS.problems)
+        assert f"127.0.0.1:{first.port}" in SIDE_JOBS.problems()[0].text
         served.cancel()
+        await second.ready.wait()
+        assert not SIDE_JOBS.problems()
+        waiting.cancel()

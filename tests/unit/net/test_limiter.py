@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from swarm.net.limiter import ConnectionLimiter, ConnectionLimits, FairLimiter, ipv6_groups
+from swarm.net.limiter import (
+    ConnectionLimiter,
+    ConnectionLimits,
+    FairLimiter,
+    PatientLimiter,
+    ipv6_groups,
+)
 
 
 def places(total: int = 4, address: int = 9, subnet: int = 9) -> ConnectionLimiter[str]:
@@ -97,3 +103,17 @@ def test_a_fair_limiter_displaces_the_longest_idle_connection_and_forgets_ended_
         limiter.leave(name)
         limiter.touch(name)
     assert vars(limiter) == vars(FairLimiter(3))
+
+
+def test_a_patient_limiter_never_evicts_a_young_client_and_stays_bounded():
+    limiter = PatientLimiter(total=4, patience=3)
+    limiter.enter("stalled", "198.51.100.1", 0)
+    assert [limiter.enter(n, "192.0.2.1", 10 + n / 10) for n in range(5)] == [
+        None,
+        None,
+        None,
+        "stalled",
+        None,
+    ]
+    assert not limiter.is_free(13.05, 3)
+    assert limiter.is_free(13.15, 3)
