@@ -79,9 +79,9 @@ KEYS: Final = tuple(_DEFAULTS)
 
 def _one_of(*choices: str) -> Callable[[str], str]:
     def check(text: str) -> str:
-        if text not in choices:
+        if text.lower() not in choices:
             raise InvalidArgumentError(f"{text!r} is not one of {', '.join(choices)}")
-        return text
+        return text.lower()
 
     return check
 

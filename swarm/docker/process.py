@@ -96,11 +96,28 @@ def setting(proc: Path, key: str, flag: str = "") -> list[Any]:
     """
     if values := list(flag_values(read_strings(proc / "cmdline"), flag or key)):
         return values
-    try:
-        value = parse_settings(_config_path(proc).read_text(errors="replace")).get(key) or []
-    except FileNotFoundError:
-        return []
+    value = file_settings(proc).get(key) or []
     return value if isinstance(value, list) else [value]
+
+
+def file_settings(proc: Path) -> dict[str, Any]:
+    """Return dockerd's ``daemon.json`` as it is now. Raises the errors of :func:`setting`."""
+    try:
+        return parse_settings(_config_path(proc).read_text(errors="replace"))
+    except FileNotFoundError:
+        return {}
+
+
+def default_network_options(proc: Path, driver: str) -> dict[str, str]:
+    """Return a driver's ``default-network-opts``. Raises the errors of :func:`setting`."""
+    options: dict[str, str] = {}
+    for entry in setting(proc, "default-network-opts", "default-network-opt"):
+        if isinstance(entry, dict) and isinstance(entry.get(driver), dict):
+            options |= entry[driver]
+        elif isinstance(entry, str) and entry.startswith(f"{driver}="):
+            key, _, value = entry.removeprefix(f"{driver}=").partition("=")
+            options[key] = value
+    return options
 
 
 def exec_root(proc: Path) -> str:

@@ -14,7 +14,7 @@ because ``journal`` records its progress. ``docs/start/migrate.md`` describes th
 - ``adoption``, ``dockerd`` and ``leftovers`` end swarm mode without stopping the tasks.
   ``stopped`` keeps that from starting other containers. ``launch`` predicts Docker's next command
   line, and ``options`` its settings. ``storage`` checks that they lead to the same data, ``trial``
-  tries them out, and ``starts`` starts Docker.
+  tries them out, and ``starts`` starts Docker. ``last_reload`` lets its next stop be a normal one.
 - ``leak_guard`` keeps plain text on the host while containers are off their encrypted networks.
 - ``attached`` reconnects standalone containers, with ``network_ids`` for those that give an ID.
 - ``plain_docker`` redirects Docker's socket, and ``socket_holders`` restarts its users.

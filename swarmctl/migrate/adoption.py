@@ -15,7 +15,7 @@ from swarm.contract import REPLACE_SUFFIX
 from swarm.docker.client import EngineError
 from swarm.docker.containers import ListedContainer, endpoints_of
 from swarm.errors import DeadlineError, HostError
-from swarmctl.migrate import leftovers, network_ids, stopped
+from swarmctl.migrate import last_reload, leftovers, network_ids, stopped
 from swarmctl.migrate.dockerd import Config, Dockerd
 from swarmctl.migrate.host import Host
 from swarmctl.migrate.journal import Plan, Record
@@ -129,7 +129,7 @@ def _await_engine(host: Host, start: Start) -> None:
 
 
 def restore_config(host: Host, config: Config) -> None:
-    """Put Docker's configuration file back, and turn live-restore off now if a reload is safe."""
+    """Put Docker's configuration file back, and turn live-restore off as soon as that is safe."""
 
     def is_on() -> str:
         return "Docker to reload" if host.docker.call("GET", "/info")["LiveRestoreEnabled"] else ""
@@ -139,3 +139,11 @@ def restore_config(host: Host, config: Config) -> None:
         dockerd.reload()
         host.wait(is_on)
     config.put_back()
+    if is_on():
+        try:
+            last_reload.schedule(host.docker, Dockerd(host.docker), config)
+        except HostError as error:
+            host.progress.warn(
+                f"the next stop of Docker will leave its containers running ({error}): before"
+                " this host shuts down, drain it, and stop its other containers"
+            )

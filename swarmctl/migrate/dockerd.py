@@ -59,6 +59,10 @@ class Config:
     original: str | None
     pinned: str = "{}"
 
+    @classmethod
+    def read(cls, path: str) -> Config:
+        return cls(path=path, original=_read(path))
+
     def set_live_restore(self, *, value: bool) -> None:
         settings = {**parse_settings(_read(self.path)), LIVE_RESTORE: value}
         for key, pinned in parse_settings(self.pinned).items():
@@ -110,7 +114,7 @@ class Dockerd:
         """Return the configuration file that dockerd will read when it starts next."""
         name = self.next_launch.flag("config-file") or DEFAULT_CONFIG
         path = os.path.realpath(self.proc / "cwd" / name)
-        return Config(path=path, original=_read(path))
+        return Config.read(path)
 
     def next_options(self) -> Options:
         """Return the settings with which dockerd will start next."""

@@ -15,7 +15,7 @@ from typing import Final
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.contract import ENCRYPTED_OPTION, MTU_OPTION
 from swarm.docker.network_options import is_overlay_option
-from swarm.docker.process import setting
+from swarm.docker.process import default_network_options
 from swarm.errors import HostError
 from swarm.reports.migration import Code, Loss
 from swarmctl.migrate.docker import Docker
@@ -29,14 +29,7 @@ _CARRIED: Final = (ENCRYPTED_OPTION, MTU_OPTION, "dsr")
 
 def configured(proc: Path) -> dict[str, str]:
     """Return the defaults on dockerd's command line, or in its file as that is now."""
-    options: dict[str, str] = {}
-    for entry in setting(proc, "default-network-opts", "default-network-opt"):
-        if isinstance(entry, dict) and isinstance(entry.get("overlay"), dict):
-            options |= entry["overlay"]
-        elif isinstance(entry, str) and entry.startswith("overlay="):
-            key, _, value = entry.removeprefix("overlay=").partition("=")
-            options[key] = value
-    return options
+    return default_network_options(proc, "overlay")
 
 
 def in_effect(docker: Docker) -> dict[str, str]:

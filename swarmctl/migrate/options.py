@@ -8,7 +8,13 @@ from typing import Any, Final
 from swarm.docker.process import flag_values, without_flag
 from swarmctl.migrate.launch import WouldNotStartError
 
-_LISTS: Final = ("hosts", "authorization-plugins", "storage-opts", "log-opts")
+_LISTS: Final = (
+    "hosts",
+    "authorization-plugins",
+    "storage-opts",
+    "log-opts",
+    "default-address-pools",
+)
 """Settings whose flags are in the singular."""
 
 

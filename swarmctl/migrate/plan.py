@@ -162,9 +162,9 @@ def announce(plan: Plan) -> Iterator[str]:
         )
         if plan.lost_on_reload:
             yield (
-                "live-restore stays on until Docker's next start, because a reload would make"
-                f" Docker lose: {', '.join(plan.lost_on_reload)}. Until then, stopping Docker"
-                " does not stop the containers."
+                "live-restore stays on until Docker stops, because a reload would make"
+                f" Docker lose: {', '.join(plan.lost_on_reload)}. Without systemd, that stop"
+                " leaves the containers running."
             )
         if plan.dependents:
             yield f"systemd may restart these together with Docker: {', '.join(plan.dependents)}."

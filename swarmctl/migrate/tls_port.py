@@ -9,14 +9,16 @@ Source: ``loadDaemonCliConfig`` in moby ``cmd/dockerd/daemon.go``.
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
+import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from swarm.contract import DAEMON_CONFIG
+from swarm.contract import DAEMON_CONFIG, SWARM_CONFIG
 from swarm.docker.tls_files import TlsFiles
 from swarm.errors import HostError
 from swarm.net.sockets import WILDCARDS, join_address
@@ -36,6 +38,10 @@ _MOVE_ADVICE: Final = (
     " They include this host's migration, and replace any api-addr. {restart}"
 )
 _RESTARTS: Final = "They restart Docker, which stops this host's containers"
+_UNLOCK: Final = (
+    "if swarm info | grep -qx 'Swarm: locked'; then"
+    " echo 'The restart has locked this manager. Running: swarm unlock'; swarm unlock; fi"
+)
 _BACKUP: Final = ".before-overswarm"
 _HOSTS_IN_JSON: Final = r'"hosts"\s*:\s*\[(\s*"[^"]*"\s*,?)*\s*\]'
 _DEFAULT_PORT: Final = 2375
@@ -72,6 +78,21 @@ def findings(
         finding = node.warning(Code.API_ACCESS, problem, _MOVE_ADVICE.format(restart=restart))
         late = f"to move the port, run these commands as root afterwards. {_RESTARTS}"
         yield finding | {"LateAdvice": late, "Steps": "\n".join(steps)}
+
+
+def undo_advice() -> str:
+    """Return a reminder for an undo if the daemon serves a port with the operator's TLS files."""
+    try:
+        settings = tomllib.loads(Path(os.environ.get(SWARM_CONFIG) or DAEMON_CONFIG).read_text())
+    except (OSError, ValueError):
+        return ""
+    if not (settings.get("api-addr") and settings.get("api-tlscert")):
+        return ""
+    return (
+        f"Overswarm's daemon still has the TLS port {settings['api-addr']}. To give it to"
+        " Docker, follow 'Move the port back' in the manual's operations/tls-port.md. Those"
+        " commands include the restart of Docker."
+    )
 
 
 def tls_files(options: Options, launch: Launch) -> TlsFiles:
@@ -154,12 +175,13 @@ def _apply(unit: str, address: str, migrate: str) -> str:
     if not unit:
         return (
             f"{migrate}  # Then restart dockerd if it still has the port, and Overswarm's daemon."
+            " With autolock, finish with 'swarm unlock'."
         )
     host, port = _split(address)
     source = f":{port}" if host in WILDCARDS else join_address(host, port)
     is_held = f"ss -Hltnp src {shlex.quote(source)} | grep -q dockerd"
     restart = f"if {is_held}; then systemctl restart {shlex.quote(unit)}; fi"
-    return f"{migrate} && {restart} && systemctl restart swarm"
+    return f"{migrate} && {restart} && systemctl restart swarm && {_UNLOCK}"
 
 
 def _split(address: str) -> tuple[str, int]:

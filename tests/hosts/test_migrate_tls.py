@@ -7,7 +7,7 @@ import re
 
 import pytest
 from support.docker.operator_ca import OperatorCa
-from support.hosts.systemd_hosts import booted_hosts
+from support.hosts.systemd_hosts import boot, booted_hosts, shut_down
 from support.manual import example
 
 from swarmctl.lab.image import IMAGE, busybox_image
@@ -111,13 +111,44 @@ def test_the_printed_steps_move_the_port_and_the_manual_moves_it_back(host, is_l
     check_port(host, 2)
     assert (container in host.run("docker ps -q")) != is_late
 
-    host.run("swarm client-cert create --docker read-only reader; cp server/ca.pem reader")
+    assert "replace reader/ca.pem" in host.run("swarm client-cert create --docker read-only reader")
+    host.run("cp server/ca.pem reader")
     assert "shop_web" in host.run(f"{docker('reader')} service ls")
     assert "read-only" in host.attempt(f"{docker('reader')} service rm shop_web").stdout
 
-    assert host.attempt("swarm migrate undo --yes").returncode == 3
+    undo = host.attempt("swarm migrate undo --yes")
+    assert (undo.returncode, "Move the port back" in undo.stdout) == (3, True)
     host.run("systemctl reset-failed docker")
     host.run(example("tls-port-back"))
     host.run("swarm migrate undo")
     assert "dockerd" in host.run("ss -Hltnp src :2376")
     check_port(host, 3)
+
+
+@pytest.mark.parametrize("setup", ["flags"])
+def test_a_manager_with_autolock_migrates_moves_its_port_and_reboots(host):
+    """This flag is lost in a reload, so live-restore stays on with any version of Docker."""
+    host.run(f"sed -i 's/--tlsverify/& --max-concurrent-uploads=2/' {DROP_IN}")
+    host.run("systemctl daemon-reload; systemctl restart docker")
+    host.until("docker swarm update --autolock; docker swarm unlock-key -q > key")
+    script = 'trap "sleep 12; echo clean >> /data/$0; exit" INT; while :; do sleep 1; done'
+    options = f"--stop-signal INT --mount type=bind,src=/root,dst=/data {IMAGE} sh -c '{script}'"
+    host.run(f"docker service create -q --no-resolve-image --stop-grace-period 1m {options} task")
+    host.run(
+        f"docker run -d --name alone --restart unless-stopped --stop-timeout 60 {options} alone"
+    )
+    report = host.run("swarm migrate check")
+    assert "Next, on this host: the commands above" in report
+    host.run("cat > steps", "\n".join(re.findall(r"(?m)^    (.+)", report)).encode())
+    typist = "for n in $(seq 300); do cat key || break; sleep 1; done"
+    host.run(f"{typist} | script -qec 'sh -e steps' /dev/null", seconds=400)
+    check_port(host, 1)
+    assert host.run("docker info -f '{{.LiveRestoreEnabled}}'").strip() == "true"
+
+    shut_down(host)
+    boot(host)
+    assert host.run("cat task alone").split() == ["clean", "clean"]
+    assert "live-restore" not in host.attempt(f"cat {CONFIG}").stdout
+    host.until("docker ps --format '{{.Names}}'", "alone")
+    host.run("swarm unlock < key; swarm node wait")
+    check_port(host, 2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -22,9 +23,10 @@ from swarm.contract import (
     STATE_DIR,
     SWARM_CONFIG,
 )
-from swarm.errors import HostError
+from swarm.errors import HostError, SwarmError
 from swarm.process.log import LEVELS
 from swarm.util.files import public_directory, replace_file
+from swarmctl.cli.api import NODE_INFO, Api
 from swarmctl.cli.parsing.options import flag, option, repeatable
 from swarmctl.docker_snap import snap_problem
 
@@ -68,7 +70,7 @@ _UNIT: Final = "swarm.service"
 @repeatable("--allow-devices", "Device, directory or pattern below /dev that tasks may use", "PATH")
 @flag("--allow-privileged/--no-allow-privileged", "Run privileged tasks")
 @option("--stop-lease", "How long tasks stay after a stop", metavar="DURATION", default="45s")
-@option("--log-level", "Log level", type=click.Choice(LEVELS), default="info")
+@option("--log-level", "Log level", type=click.Choice(LEVELS, case_sensitive=False), default="info")
 @click.pass_context
 def daemon(ctx: click.Context, /, **flags: Any) -> None:
     """Run the node on this host until SIGTERM.
@@ -117,6 +119,10 @@ def docker_socket(state: str, config: str) -> None:
         click.echo("It was already in effect, so the daemon was not restarted.")
     elif _systemctl("restart"):
         click.echo("Restarted the daemon. Restart containers that have the socket mounted, too.")
+        with contextlib.suppress(SwarmError):
+            node = Api(click.get_current_context().obj).get(NODE_INFO)["Swarm"]
+            if node["LocalNodeState"] == "locked":
+                click.echo("The restart has locked this manager. Next, run: swarm unlock")
     else:
         raise HostError(f"the daemon did not start: see 'journalctl -u {_UNIT}'")
 

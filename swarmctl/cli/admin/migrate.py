@@ -38,6 +38,7 @@ from swarmctl.migrate.journal import Journal, Record
 from swarmctl.migrate.plan import announce, make_plan, migrate_command
 from swarmctl.migrate.rehearsal import Rehearsal
 from swarmctl.migrate.status import host_status
+from swarmctl.migrate.tls_port import undo_advice
 from swarmctl.migrate.undo import undo as undo_migration
 from swarmctl.migrate.verify import DiffersError
 
@@ -268,6 +269,8 @@ def undo(daemon: str | None, /, yes: bool, force: bool, accept: bool, **flags: A
             is_back = undo_migration(host, confirm, force=force, accept=accept)
         except DiffersError as failed:
             _exit_with_differences(failed)
+        if advice := undo_advice():
+            print_warning(advice)
         if is_back:
             click.echo("This host is back in Docker's swarm mode.")
             return 0
@@ -378,6 +381,8 @@ def _print_report(report: Report, command: str) -> None:
             outcome = "The swarm cannot be taken over"
         click.echo(f"{outcome} until these errors are resolved.")
         return
+    if any(map(steps_of, report["Findings"])):
+        command = "the commands above. They include the migration."
     click.echo(printable(f"Ready. Next, on this host: {command}"))
     if others:
         click.echo(printable(f"It demotes {', '.join(others)}; their containers keep running."))

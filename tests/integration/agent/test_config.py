@@ -175,3 +175,8 @@ def test_an_address_in_dockerds_spelling_gets_the_right_one(file, load):
 def test_there_is_no_tls_port_without_a_ca_for_its_clients(file, load):
     with pytest.raises(InvalidArgumentError, match="set api-tlscacert too"):
         load("--api-tlscert=cert.pem", "--api-tlskey=key.pem")
+
+
+def test_choices_may_have_any_letter_case(file, load):
+    file.write_text('log-level = "DEBUG"\ngossip-timing = "Local"')
+    assert (load().log_level, load().gossip_timing) == ("debug", "local")
