@@ -4,7 +4,7 @@ Start reading at ``command``. The translation and the plan are in :mod:`swarmctl
 
 Before the command changes anything, ``validation`` sends the planned objects to the leader.
 :mod:`manager.rpc.plans` applies them with the same functions as real requests, in a transaction
-that it then abandons.
+that it then abandons. ``exposure`` compares who can reach the ports before and afterwards.
 
 After the change, the command does not infer the scheduler's decisions from task lists. It asks for
 a report (``docs/reference/faults.md``):

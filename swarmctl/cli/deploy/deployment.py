@@ -11,6 +11,7 @@ from swarm.errors import PreconditionError, SwarmError
 from swarm.settings.local_data import is_data
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.compose import Compose
+from swarmctl.cli.deploy.exposure import warn_of_exposure
 from swarmctl.cli.deploy.images import Images
 from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.state import read_state, with_inventories
@@ -75,6 +76,7 @@ class Deployment:
     def show_plan(self) -> list[Step]:
         steps = plan(self._stack, self._cluster)
         validate(self._client, self._stack, self._cluster, steps)
+        warn_of_exposure(self._project, self._stack, self._cluster, self._client.info().engine)
         self._print_report()
         for line in describe(self._stack, self._cluster, steps):
             click.echo(printable(line))

@@ -45,7 +45,7 @@ _MANAGED_TABLES: Final = ("inet firewalld", "ip docker-bridges")
 
 
 @dataclass(slots=True)
-class _Host:
+class Host:
     """The interfaces and addresses of this host."""
 
     uplinks: list[Interface] = field(default_factory=list)
@@ -71,7 +71,7 @@ def check_firewall(ports: Sequence[tuple[str, int]] = ()) -> list[Check]:
     """Check the routing mesh, and the given (protocol, port) pairs of the host. Needs root."""
     try:
         filters = read_filters()
-        host = _read_host()
+        host = read_host()
     except HostError as error:
         return [unknown("firewall", f"the rules cannot be read: {error}")]
     checks = [*_judge_unreadable(filters), *_judge_ports(host, filters, ports)]
@@ -83,7 +83,7 @@ def check_firewall(ports: Sequence[tuple[str, int]] = ()) -> list[Check]:
         if changes:
             checks += changes
         elif is_iptables_forward(table):
-            unreported.append(_with_mesh_accepted(table))  # The agent adds these rules itself.
+            unreported.append(with_mesh_accepted(table))  # The agent adds these rules itself.
         else:
             unreported.append(table)
     checks += _judge_mesh(host, unreported)
@@ -103,10 +103,10 @@ def _judge_unreadable(filters: Sequence[Filter]) -> Iterator[Check]:
             )
 
 
-def _read_host() -> _Host:
+def read_host() -> Host:
     state = netstate.dump("links", "addresses")
     names = {link["index"]: link["ifname"] for link in state["links"]}
-    host = _Host(local=[_DEFAULT_OUTBOUND_POOL])
+    host = Host(local=[_DEFAULT_OUTBOUND_POOL])
     for entry in state["addresses"]:
         name = names.get(entry["index"])
         if entry["family"] != socket.AF_INET or name is None or name == "lo":
@@ -126,7 +126,7 @@ def _read_host() -> _Host:
 
 
 def _judge_ports(
-    host: _Host, filters: Sequence[Filter], ports: Sequence[tuple[str, int]]
+    host: Host, filters: Sequence[Filter], ports: Sequence[tuple[str, int]]
 ) -> Iterator[Check]:
     closed = []
     uncertain: dict[str, list[str]] = {}
@@ -153,7 +153,7 @@ def _judge_ports(
         yield replace(check, fix="run 'swarm doctor' again once this node is running in a swarm")
 
 
-def _judge_mesh(host: _Host, filters: Sequence[Filter]) -> Iterator[Check]:
+def _judge_mesh(host: Host, filters: Sequence[Filter]) -> Iterator[Check]:
     """Yield a finding if the firewall blocks, or may block, all TCP access to the routing mesh."""
     connections = host.to_mesh()
     result = host.admits(filters, connections)
@@ -175,7 +175,7 @@ def _judge_mesh(host: _Host, filters: Sequence[Filter]) -> Iterator[Check]:
             )
 
 
-def _judge_closing_filter(host: _Host, table: Filter) -> Check:
+def _judge_closing_filter(host: Host, table: Filter) -> Check:
     """Report a firewall chain that blocks the routing mesh.
 
     The suggested remedy does not bypass any of the chain's rules.
@@ -189,7 +189,7 @@ def _judge_closing_filter(host: _Host, table: Filter) -> Check:
     if (
         is_editable
         and table.hook == "forward"
-        and host.admits([_with_mesh_accepted(table)], connections) == ACCEPT
+        and host.admits([with_mesh_accepted(table)], connections) == ACCEPT
     ):
         return warning("firewall", text, f"to open them, {RUN_AND_SAVE}{_accept_command(table)}")
     # Prefer a rule that drops every client to one that drops only some.
@@ -198,7 +198,7 @@ def _judge_closing_filter(host: _Host, table: Filter) -> Check:
     return warning("firewall", text, f"unless that is intended, change {table.describe(culprit)}")
 
 
-def _closes_both_meshes_by_name(host: _Host, table: Filter) -> bool:
+def _closes_both_meshes_by_name(host: Host, table: Filter) -> bool:
     """Return whether a filter blocks our routing mesh and Docker's, each with its own rules."""
     for connection in host.to_mesh():
         ours = next(connection.packets(table))
@@ -220,7 +220,7 @@ def _dropping_rules(table: Filter, connections: Sequence[InboundConnection]) -> 
     return drops
 
 
-def _with_mesh_accepted(table: Filter) -> Filter:
+def with_mesh_accepted(table: Filter) -> Filter:
     """Return a copy of a filter with accept rules for the routing mesh before its default rule."""
     chain = table.policy.chain
     rules = list(table.chains.get(chain, ()))
@@ -232,7 +232,7 @@ def _with_mesh_accepted(table: Filter) -> Filter:
 
 
 def _accept_command(table: Filter) -> str:
-    """Return the nft command for the change that :func:`_with_mesh_accepted` simulates."""
+    """Return the nft command for the change that :func:`with_mesh_accepted` simulates."""
     chain = f"{table.table} {table.policy.chain}"
     refusals = final_refusals(table)
     add = f"add rule {chain}"
@@ -256,7 +256,7 @@ def _why_unknown(filters: Sequence[Filter], connections: Sequence[InboundConnect
     return "the rules name too many addresses and ports"
 
 
-def _caveat(host: _Host, filters: Sequence[Filter]) -> str:
+def _caveat(host: Host, filters: Sequence[Filter]) -> str:
     """Return a message suffix that describes any restrictions on access to the routing mesh."""
     admitting = set()
     for connection in host.to_mesh():

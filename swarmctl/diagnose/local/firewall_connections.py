@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address
+from itertools import islice
 from typing import Final
 
 from swarm.linux.firewall import ACCEPT, DROP, UNKNOWN, Filter, Packet, Rule, parse_range
@@ -43,6 +44,8 @@ class InboundConnection:
     protocol: str = "tcp"
     client: str = ""
     port: str = ""
+    target_port: str = ""
+    """The port after DNAT, if that changes it."""
 
     def packets(self, table: Filter) -> Iterator[Packet]:
         """Yield the packets of the handshake that traverse a filter, as they appear there."""
@@ -72,8 +75,11 @@ class InboundConnection:
             "sport": _EPHEMERAL_PORTS,
             "daddr": server.address,
             "daddr_type": "local" if server is self.uplink else "unicast",
-            "dport": self.port,
+            "dport": self._port_of(server),
         }
+
+    def _port_of(self, server: Interface) -> str:
+        return self.port if server is self.uplink else self.target_port or self.port
 
     def _reply(self, table: Filter) -> Packet:
         is_restored = table.hook == "postrouting" and table.priority > _SNAT_PRIORITY
@@ -84,7 +90,7 @@ class InboundConnection:
             "oifname": self.uplink.name,
             "saddr": server.address,
             "saddr_type": "local" if server is self.uplink else "unicast",
-            "sport": self.port,
+            "sport": self._port_of(server),
             "daddr": self.client,
             "daddr_type": "unicast",
             "dport": _EPHEMERAL_PORTS,
@@ -182,6 +188,17 @@ def admits_anyone(
         return result
 
     return search(connection)
+
+
+def sample_clients(
+    filters: Sequence[Filter], connections: Iterable[InboundConnection], local: Sequence[str]
+) -> Iterator[str]:
+    """Yield a remote client from each range that the rules distinguish, within ``MAX_STEPS``."""
+    excluded = [parse_range(subnet) for subnet in (*_IMPOSSIBLE_CLIENTS, *local)]
+    most = MAX_STEPS // (sum(map(_size, filters)) or 1) + 1
+    for connection in connections:
+        for sample in islice(_narrow(filters, connection, excluded), most):
+            yield sample.client
 
 
 def _size(table: Filter) -> int:

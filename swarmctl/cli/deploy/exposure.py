@@ -1,0 +1,185 @@
+"""Warns of ports that more clients can reach after a deployment than under Compose on this host.
+
+A port whose file names its addresses or its clients gets no warning for what that decides.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Final
+
+from swarm.api.docker.swarmkit.types_pb2 import PUBLISH_MODE_HOST, PortConfig
+from swarm.docker import process
+from swarm.docker.convert import Json
+from swarm.errors import HostError
+from swarm.linux.firewall import Filter
+from swarm.linux.firewall_reader import read_filters
+from swarm.settings import addressing, allowlists
+from swarmctl.deploy.model import ClusterState, Project, Stack, StackService
+from swarmctl.deploy.ports import port_key, protocol_of
+from swarmctl.deploy.specs import labels_of
+from swarmctl.diagnose.local.firewall import Host, read_host
+from swarmctl.diagnose.local.firewall_changes import MESH
+from swarmctl.diagnose.local.firewall_compose import lost_rule, refusals, users_filters
+from swarmctl.diagnose.local.firewall_connections import InboundConnection, Interface
+from swarmctl.migrate.options import Options
+
+_BRIDGE: Final = "com.docker.network.bridge."
+_BINDING: Final = f"{_BRIDGE}host_binding_ipv4"
+_DEFAULT_SUBNETS: Final = "172.17.0.0-172.31.255.255"
+_FREE_PORT: Final = 32768
+_PING_SECONDS: Final = 30.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class HostSettings:
+    """The settings of this host and its engine that decide who reaches a container's ports."""
+
+    engine: Options
+    bridge_defaults: Mapping[str, str]
+    host: Host
+    filters: Sequence[Filter]
+    forwards: bool
+    """Whether the host would forward IPv4 packets without the daemon."""
+
+
+def read_settings(engine_socket: str) -> HostSettings:
+    """Raises HostError or OSError, above all for a user other than root."""
+    options, defaults = Options((), {}), {}
+    if engine_socket:
+        proc = Path(f"/proc/{process.answering_process(Path(engine_socket), _PING_SECONDS)}")
+        if not (proc / "comm").read_text().startswith("podman"):
+            options = Options(process.read_strings(proc / "cmdline"), process.file_settings(proc))
+            defaults = process.default_network_options(proc, "bridge")
+    return HostSettings(
+        engine=options,
+        bridge_defaults=defaults,
+        host=read_host(),
+        filters=list(users_filters(read_filters())),
+        forwards=Path("/proc/sys/net/ipv4/ip_forward").read_text().strip() == "1",
+    )
+
+
+def warn_of_exposure(
+    project: Project, stack: Stack, cluster: ClusterState, engine_socket: str
+) -> None:
+    """Add a warning to the stack's report for each port that may become more open."""
+    ports = list(_open_ports(stack))
+    if not ports:
+        return
+    try:
+        settings = read_settings(engine_socket)
+    except (HostError, OSError) as error:
+        deployed = cluster.stack_services(stack.name).values()
+        published = {port_key(port) for item in deployed for port in item.spec.endpoint.ports}
+        if new := {port_key(port) for _, port in ports} - published:
+            stack.report.warn(
+                f"other hosts can reach port {', '.join(sorted(new))}. To see whether this host"
+                f" kept it private under Compose, run"
+                f" 'swarm deploy --dry-run' as root ({error})"
+            )
+        return
+    for service, port in ports:
+        if text := _judge(project, service, port, cluster, settings):
+            stack.report.warn(f"service {service.key}: port {port_key(port)} {text}")
+
+
+def _open_ports(stack: Stack) -> Iterator[tuple[StackService, PortConfig]]:
+    """Yield the ports that have no allowlist, and are not restricted to loopback."""
+    for service in stack.services.values():
+        labels = labels_of(service.spec)
+        for port in service.spec.endpoint.ports:
+            key = port.published_port or port.target_port, protocol_of(port)
+            prefixes = addressing.parse_lenient(labels).prefixes_of(*key)
+            is_local = prefixes and all(prefix.is_loopback for prefix in prefixes)
+            if not is_local and not allowlists.key_of(labels, *key):
+                yield service, port
+
+
+def _judge(
+    project: Project,
+    service: StackService,
+    port: PortConfig,
+    cluster: ClusterState,
+    settings: HostSettings,
+) -> str:
+    """Return the rest of a sentence about a port, or nothing if it does not become more open."""
+    key = port_key(port)
+    keys = (f".{key}", f".{key.partition('/')[0]}", "")
+    has_address = any(addressing.PUBLISH + suffix in labels_of(service.spec) for suffix in keys)
+    for network in _bridges(project, service.key, settings):
+        address = network["driver_opts"].get(_BINDING)
+        if address and address != "0.0.0.0" and not has_address:
+            setting = "ip" if network["name"] == "bridge" else "default-network-opts"
+            return (
+                f"is published on all addresses, but Docker's setting {setting} binds it to"
+                f" {address} under Compose: to keep that, add"
+                f' {addressing.PUBLISH}.{key}: "{address}" to deploy.labels'
+            )
+        if reason := next(_lost_protections(network, port, cluster, settings), ""):
+            return (
+                f"may be open to more clients than under Compose, because {reason}: to keep it"
+                f" private, add {allowlists.CLIENTS}.{key} to deploy.labels, with the clients'"
+                ' addresses or "none". The value "any" keeps it open without this warning'
+            )
+    return ""
+
+
+def _bridges(project: Project, key: str, settings: HostSettings) -> Iterator[Json]:
+    """Yield the networks through which Compose may publish a service, with all their options."""
+    service = project.services[key]
+    if service.get("network_mode") == "bridge":
+        options = {_BINDING: settings.engine.value("ip"), f"{_BRIDGE}name": "docker0"}
+        yield {"name": "bridge", "driver_opts": options}
+    for name in service.get("networks", ()):
+        network = project.config["networks"][name]
+        if not network.get("internal") and network.get("driver", "bridge") == "bridge":
+            options = {**settings.bridge_defaults, **network.get("driver_opts", {})}
+            yield {**network, "driver_opts": options}
+
+
+def _lost_protections(
+    network: Json, port: PortConfig, cluster: ClusterState, settings: HostSettings
+) -> Iterator[str]:
+    engine = settings.engine
+    has_nat = engine.switch("iptables") is not False
+    has_proxy = engine.switch("userland-proxy") is not False
+    if network["driver_opts"].get(f"{_BRIDGE}gateway_mode_ipv4") == "routed":
+        yield "a bridge with gateway_mode_ipv4=routed publishes no port on the host"
+    if has_nat and engine.switch("ip-forward") is False and not settings.forwards:
+        yield "Docker's setting ip-forward does not apply to services"
+    if not has_nat and not has_proxy:
+        yield "Docker's settings iptables and userland-proxy do not apply to services"
+    has_ipv6 = any(
+        item.spec.ingress and item.spec.ipv6_enabled for item in cluster.networks.values()
+    )
+    if has_ipv6 and not has_proxy and not network.get("enable_ipv6"):
+        yield "IPv6 clients reach it even without Docker's userland-proxy"
+    bridge = Interface(
+        network["driver_opts"].get(f"{_BRIDGE}name", "br-0"), _subnet(network, engine)
+    )
+    restrictions: set[str] = set()
+    for uplink in settings.host.uplinks:
+        number = str(port.published_port or _FREE_PORT)
+        after = InboundConnection(uplink=uplink, mesh=MESH, protocol=protocol_of(port), port=number)
+        before = replace(after, mesh=bridge if has_nat else None, target_port=str(port.target_port))
+        if port.publish_mode == PUBLISH_MODE_HOST:
+            after = replace(before, mesh=settings.host.dockers_mesh)
+        if rule := lost_rule(settings.filters, before, after, settings.host.local):
+            yield f"{rule} no longer matches it"
+        restrictions |= refusals(settings.filters, before)
+    if restrictions and (has_ipv6 or len(cluster.nodes) > 1):
+        yield f"{min(restrictions)} covers neither other nodes nor IPv6"
+
+
+def _subnet(network: Json, engine: Options) -> str:
+    """Return the IPv4 range in which a bridge's containers are, or "" if it could be any."""
+    for pool in network.get("ipam", {}).get("config", ()):
+        if "." in pool.get("subnet", ""):
+            with contextlib.suppress(ValueError):
+                return str(ip_network(pool["subnet"], strict=False))
+    return "" if engine.values("default-address-pools") else _DEFAULT_SUBNETS

@@ -1,0 +1,77 @@
+"""A deployment's warnings about ports, with real firewall rules."""
+
+import subprocess
+from dataclasses import replace
+
+import pytest
+
+from swarm.model import Node
+from swarmctl.cli.deploy import exposure
+from swarmctl.deploy.model import ClusterState, Project
+from swarmctl.deploy.translate import translate
+from swarmctl.migrate.options import Options
+
+BRIDGE = "com.docker.network.bridge."
+LOOPBACK = {f"{BRIDGE}host_binding_ipv4": "127.0.0.1"}
+PORT = {"target": 80, "published": "8080"}
+SETUP = """
+ip tuntap add eth0 mode tun; ip address add 192.0.2.1/24 dev eth0
+iptables -P FORWARD DROP
+for chain in DOCKER-USER DOCKER; do iptables -N $chain; iptables -A FORWARD -j $chain; done
+iptables -A DOCKER -o br-+ -j DROP
+"""
+USER = "iptables -A DOCKER-USER -i eth0 ! -s 203.0.113.0/24 -p tcp -j DROP"
+LOST = "no longer matches it"
+
+
+def warnings(monkeypatch, *, rules="", engine=(), defaults=(), nodes=1, socket="", **service):
+    subprocess.run(["sh", "-ec", SETUP + rules], check=True)
+    settings = replace(
+        exposure.read_settings(""),
+        engine=Options(engine, {}),
+        bridge_defaults=dict(defaults),
+        forwards=False,
+    )
+    if not socket:
+        monkeypatch.setattr(exposure, "read_settings", lambda _: settings)
+    service = {"image": "db", "ports": [PORT], "networks": {"default": None}} | service
+    config = {"name": "shop", "services": {"db": service}, "networks": {"default": {"name": "n"}}}
+    project = Project(config, "/shop")
+    members = {f"n{number}": Node(id=f"n{number}") for number in range(nodes)}
+    cluster = ClusterState(id="c", node_id="n0", nodes=members)
+    stack = translate(project, cluster)
+    stack.report.warnings.clear()
+    exposure.warn_of_exposure(project, stack, cluster, socket)
+    return stack.report.warnings
+
+
+@pytest.mark.parametrize(
+    ("case", "text"),
+    [
+        ({"nodes": 2}, ""),
+        ({"socket": "/missing"}, "as root"),
+        ({"defaults": LOOPBACK}, 'overswarm.publish.8080/tcp: "127.0.0.1"'),
+        ({"defaults": LOOPBACK, "ports": [PORT | {"host_ip": "0.0.0.0"}]}, ""),
+        ({"defaults": {f"{BRIDGE}gateway_mode_ipv4": "routed"}}, "routed"),
+        ({"engine": ["--ip=127.0.0.1"]}, ""),
+        ({"engine": ["--ip=127.0.0.1"], "network_mode": "bridge", "networks": {}}, "setting ip "),
+        ({"engine": ["--ip-forward=false"]}, "ip-forward"),
+        ({"engine": ["--iptables=false", "--userland-proxy=false"]}, "userland-proxy"),
+        ({"engine": ["--iptables=false"]}, ""),
+        ({"engine": ["--iptables=false"], "rules": "iptables -P INPUT DROP"}, LOST),
+        ({"rules": "iptables -P INPUT DROP"}, ""),
+        ({"rules": f"{USER} --dport 80"}, LOST),
+        ({"rules": f"{USER} --dport 80; {USER} --dport 8080"}, ""),
+        ({"rules": f"{USER} --dport 80", "ports": [PORT | {"mode": "host"}]}, ""),
+        ({"rules": f"{USER} --dport 80", "ports": [PORT | {"host_ip": "127.0.0.1"}]}, ""),
+        ({"rules": f"{USER} --dport 80", "deploy": {"labels": {"overswarm.clients": "any"}}}, ""),
+        ({"rules": f"{USER} -o br-+"}, LOST),
+        ({"rules": f"{USER} -d 172.19.0.0/16"}, LOST),
+        ({"rules": f"{USER} -d 172.16.0.0/12"}, ""),
+        ({"rules": f"{USER} -m conntrack --ctorigdstport 8080"}, ""),
+        ({"rules": USER, "nodes": 2}, "other nodes"),
+    ],
+)
+def test_a_port_that_becomes_more_open_gets_a_warning(own_ports, monkeypatch, case, text):
+    found = warnings(monkeypatch, **case)
+    assert [text in warning for warning in found] == [True] * bool(text), found
