@@ -19,7 +19,7 @@ from agent.diagnostics.disks import DiskUsage
 from agent.diagnostics.endpoints import describe_endpoint, find_clients, parse_address
 from agent.diagnostics.foreign_answers import ForeignAnswers, locate
 from agent.diagnostics.host_checks import check_host
-from agent.diagnostics.inventory import find_listeners, find_volumes
+from agent.diagnostics.inventory import find_listeners, find_paths, find_volumes
 from agent.diagnostics.listeners import listeners
 from agent.diagnostics.packet_answers import PacketAnswers
 from agent.diagnostics.stalls import find_stalls
@@ -61,7 +61,7 @@ from swarm.reports.facts import (
     StatusFacts,
 )
 from swarm.reports.problems import Problem, problem_in
-from swarm.util.disk import DiskQueue
+from swarm.util.disk import DiskQueue, on_disk
 from swarm.util.durations import SECOND
 from swarm.util.ip import IPAddress
 
@@ -358,6 +358,9 @@ class Answers:
         users = await find_listeners(question.ports, networks.attachments())
         addresses = networks.local.balancer.host_addresses.within(_EVERYWHERE) if users else ()
         facts = InventoryFacts(listeners=users, addresses=tuple(map(str, addresses)))
+        if question.paths:
+            filled, empty = await on_disk(find_paths, question.paths)
+            facts = replace(facts, filled_paths=filled, empty_paths=empty)
         try:
             return replace(facts, volumes=await find_volumes(self._member.engine, question.volumes))
         except SwarmError as error:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import stat
 from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Final
@@ -35,12 +37,27 @@ async def find_volumes(engine: HostEngine, names: Collection[str]) -> tuple[Volu
     return tuple(
         VolumeFacts(
             name=name,
+            mountpoint=by_name[name].get("Mountpoint", ""),
             writers=tuple(writers[name][:MAX_WRITERS]),
             driver=by_name[name].get("Driver", ""),
             options=by_name[name].get("Options") or {},
         )
         for name in sorted(by_name.keys() & set(names))
     )
+
+
+def find_paths(paths: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the paths that have content, and those that are empty directories. This blocks."""
+    filled: list[str] = []
+    empty: list[str] = []
+    for path in paths:
+        with contextlib.suppress(OSError, ValueError):
+            if stat.S_ISDIR(Path(path).stat().st_mode):
+                with os.scandir(path) as entries:
+                    (filled if any(entries) else empty).append(path)
+            else:
+                filled.append(path)
+    return tuple(filled), tuple(empty)
 
 
 async def find_listeners(

@@ -19,6 +19,7 @@ from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.features import Feature
 from swarm.model import NodeAvailability, Service, ServiceSpec, SlotHome, TaskState
 from swarm.presence import Presence, meaning_of, presence_of
+from swarm.reports.restore import is_unseen
 from swarm.settings.local_data import is_sticky
 
 MAX_STICKY_SLOTS: Final = 1000
@@ -113,6 +114,7 @@ def release_slot(
             and not force
             and node is not None
             and meaning_of(node).runs_tasks
+            and not is_unseen(node)
             and presence_of(node) is not Presence.STOPPED
             and node.spec.availability is not NodeAvailability.DRAIN
         ):

@@ -11,6 +11,7 @@ from manager.cluster.tasks import is_active, is_current, is_live, is_on_down_nod
 from manager.store import View
 from swarm.docker.jobs import job_size
 from swarm.model import NodeAvailability, NodeState, Task, TaskState
+from swarm.reports.restore import is_unseen
 from swarm.scheduler.constraints import satisfies
 
 
@@ -55,7 +56,8 @@ def desired_state_for_clients(view: View, task: Task) -> TaskState:
 def count_tasks(view: View, service_id: str) -> TaskCounts:
     """Count a service's desired, running and completed tasks.
 
-    Unlike in Docker, tasks on a node that is down do not count as running.
+    Unlike in Docker, tasks on a node that is down do not count as running. Neither do those that
+    are known only from a backup.
     """
     service = view.services.get(service_id)
     if service is None:
@@ -76,7 +78,11 @@ def count_tasks(view: View, service_id: str) -> TaskCounts:
             and not is_on_down_node(view, task)
             for task in tasks
         )
-    running = sum(
-        task.status.state is TaskState.RUNNING and may_be_running(view, task) for task in tasks
-    )
-    return TaskCounts(desired, running, completed)
+    return TaskCounts(desired, sum(_is_running(view, task) for task in tasks), completed)
+
+
+def _is_running(view: View, task: Task) -> bool:
+    if task.status.state is not TaskState.RUNNING or not may_be_running(view, task):
+        return False
+    node = view.nodes.get(task.node_id)
+    return node is None or not is_unseen(node)

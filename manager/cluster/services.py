@@ -47,6 +47,7 @@ from swarm.model import (
     Version,
 )
 from swarm.settings import devices, interfaces
+from swarm.settings.pins import with_moved_pin
 from swarm.settings.policy import STACK_LABEL
 from swarm.settings.port_restrictions import keep_restrictions
 
@@ -146,6 +147,17 @@ def switch_files(tx: Transaction, service: Service, ids: Mapping[str, str], stac
         _update(tx, service, spec, continues=continues)
     else:
         tx.update(_with_spec(service, spec, keeps_previous=continues))
+
+
+def move_pin(tx: Transaction, service: Service, old: str, new: str) -> None:
+    """Pin a service to another node, also for a rollback. This starts no update and runs no job."""
+    spec = with_moved_pin(service.spec, old, new)
+    previous = service.previous_spec and with_moved_pin(service.previous_spec, old, new)
+    moved = replace(service, spec=spec, previous_spec=previous)
+    if spec != service.spec:
+        moved = replace(moved, spec_version=_next_spec_version(service))
+    if moved != service:
+        tx.update(moved)
 
 
 def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -> None:

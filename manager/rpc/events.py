@@ -53,12 +53,12 @@ class Events:
         yield pb.WatchEventsResponse(events=list(past)[-MAX_PAST:], index=index, has_gap=has_gap)
         is_resumable = request.HasField("resume_index")
         async for first in watch:
-            for commit in chain([first], iter(watch.next_nowait, None)):
-                if events := list(events_of(commit)):
-                    index = commit.index
+            for latest in chain([first], iter(watch.next_nowait, None)):
+                if events := list(events_of(latest)):
+                    index = latest.index
                     yield pb.WatchEventsResponse(events=events, index=index)
-            if is_resumable and index < commit.index:
-                index = commit.index
+            if is_resumable and index < latest.index:
+                index = latest.index
                 yield pb.WatchEventsResponse(index=index)
                 await asyncio.sleep(PROGRESS_SECONDS)
 

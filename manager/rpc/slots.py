@@ -8,6 +8,7 @@ from functools import partial
 from manager.clock import Clock
 from manager.cluster.homes import release_slot
 from manager.cluster.offload import Offloader
+from manager.cluster.successors import follow_successor
 from manager.rpc.access import MAX_REQUEST_ID, Caller
 from manager.rpc.requests import StoreClient, required
 from manager.scheduler.drain import rehearse_drain
@@ -41,6 +42,15 @@ class Slots:
 
         await self._client.write(caller, build)
         return pb.ReleaseSlotResponse()
+
+    async def FollowSuccessor(
+        self, request: pb.FollowSuccessorRequest, caller: Caller
+    ) -> pb.FollowSuccessorResponse:
+        name = required(request.service, "service")
+        old = required(request.lost_node_id, "node ID")
+        new = required(request.successor_id, "node ID")
+        await self._client.write(caller, partial(follow_successor, name=name, old=old, new=new))
+        return pb.FollowSuccessorResponse()
 
     async def Rebalance(self, request: pb.RebalanceRequest, caller: Caller) -> pb.RebalanceResponse:
         name = required(request.service, "service")

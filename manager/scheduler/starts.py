@@ -20,7 +20,7 @@ from manager.scheduler.nodes import Choice, NodeChooser
 from manager.scheduler.obstacles import Obstacles
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import NewTask, Slot
-from manager.scheduler.volumes import why_not_home
+from manager.scheduler.volumes import why_not_at_pin, why_not_home
 from manager.store import View
 from swarm.model import Service, Task, TaskState
 from swarm.presence import is_disconnected
@@ -149,6 +149,10 @@ class Starter:
             slot.new = None
 
     def _explain(self, slot: Slot) -> RolloutWait:
+        if text := why_not_at_pin(self.view, self.service):
+            if slot.home:
+                return RolloutWait(WaitCause.HOME, text, node_id=slot.home)
+            return RolloutWait(WaitCause.PLACEMENT, f"no suitable node ({text})")
         if slot.home:
             return why_not_home(self.view, self.service, slot, self.chooser().explain)
         reasons = self.chooser().explain(self.view.nodes.get(slot.key.node_id))

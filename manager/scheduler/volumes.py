@@ -13,8 +13,10 @@ from manager.scheduler.slots import Slot
 from manager.store import View, name_of
 from swarm.model import Node, Service, SlotHome, Task
 from swarm.reports.homes import status_of
+from swarm.reports.restore import is_lost, replace_command
 from swarm.reports.rollout import RolloutWait, WaitCause
 from swarm.settings.local_data import is_sticky
+from swarm.settings.pins import pin_of
 from swarm.specs import writable_sources_of
 
 
@@ -74,3 +76,16 @@ def why_not_home(
         f" {status.advice}"
     )
     return RolloutWait(WaitCause.HOME, text, node_id=slot.home)
+
+
+def why_not_at_pin(view: View, service: Service) -> str:
+    """Explain a constraint that is not in the user's file, if its node is lost."""
+    node_id = pin_of(service.spec)
+    if not node_id or not is_lost(view.nodes.get(node_id)):
+        return ""
+    status = status_of(SlotHome(node_id=node_id), view.nodes.all())
+    return (
+        f"waiting for node {status.hostname}, to which 'swarm deploy' has pinned this service and"
+        f" which {status.problem}; once another node has its files and volumes, run"
+        f" '{replace_command(node_id, status.successor)}'"
+    )

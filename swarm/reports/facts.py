@@ -104,6 +104,7 @@ class HostsQuestion:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InventoryQuestion:
+    paths: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
     ports: tuple[int, ...] = ()
 
@@ -374,6 +375,7 @@ class StatusFacts:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VolumeFacts:
     name: str = ""
+    mountpoint: str = ""
     writers: tuple[str, ...] = ()
     driver: str = ""
     options: Mapping[str, str] = field(default_factory=dict, repr=False)
@@ -384,6 +386,8 @@ class InventoryFacts:
     volumes: tuple[VolumeFacts, ...] = ()
     listeners: tuple[ListenerFacts, ...] = ()
     volumes_error: str = ""
+    filled_paths: tuple[str, ...] = ()
+    empty_paths: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
 
 

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from swarm.model import Node, NodeAvailability, NodeState, SlotHome
+from swarm.reports.restore import is_lost
 
 
 class HomeStatus(NamedTuple):
@@ -33,12 +34,12 @@ def status_of(home: SlotHome, nodes: Collection[Node]) -> HomeStatus:
     known_name = node.hostname if node else home.hostname
     hostname = known_name or home.node_id
     release = f"swarm service release {home.service}.{home.slot}"
-    if node is None or node.status.state is NodeState.DOWN:
+    if is_lost(node):
         joined_at = (node.meta.created_at or 0) if node else 0
         namesakes = []
         for other in nodes:
             is_newer = (other.meta.created_at or 0) >= joined_at
-            is_up = other.status.state is not NodeState.DOWN
+            is_up = not is_lost(other)
             if other.hostname == hostname and is_newer and is_up:
                 namesakes.append(other.id)
         if len(namesakes) == 1:

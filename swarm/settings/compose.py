@@ -24,6 +24,12 @@ MAY_FINISH: Final = "overswarm.may-finish"
 FIRST_NODE: Final = "overswarm.first-node"
 """Service label that holds the ID of the node to which the service is pinned only for its start."""
 
+PINNED_NODE: Final = "overswarm.pinned-node"
+"""Service label that holds the ID of the node to which ``swarm deploy`` has pinned the service.
+
+It is empty if all constraints are the user's own.
+"""
+
 _HOST_NAME: Final = re.compile(r"\w[\w.-]{0,252}", re.ASCII)
 
 

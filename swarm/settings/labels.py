@@ -372,6 +372,9 @@ LABELS: Final = (
         compose.CONTAINER_NAME, "the name of the service's containers under Compose", Place.SERVICE
     ),
     _internal(compose.FIRST_NODE, "the constraint for this node is temporary", Place.SERVICE),
+    _internal(
+        compose.PINNED_NODE, "`swarm deploy` has added the constraint for this node", Place.SERVICE
+    ),
     _internal(compose.MAY_FINISH, "exit status 0 is a success, as under Compose", Place.SERVICE),
     _internal(
         "overswarm.job.literal-zero",

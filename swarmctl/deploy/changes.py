@@ -21,7 +21,7 @@ _LABEL: Final = "label "
 FOR_NEW_TASKS: Final = frozenset({_LABEL + compose.HEALTH, _LABEL + compose.CONTAINER_NAME})
 """The settings that neither replace tasks nor reach the running ones."""
 
-_DERIVED_LABELS: Final = frozenset({compose.MAY_FINISH, compose.FIRST_NODE})
+_DERIVED_LABELS: Final = frozenset({compose.MAY_FINISH, compose.FIRST_NODE, compose.PINNED_NODE})
 """Labels that follow from the state of the cluster, and are no reason for an update."""
 
 _WITHOUT_RESTART: Final = frozenset({"replicas", "update_config", "rollback_config"})

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
-from swarm.settings.compose import FIRST_NODE
+from swarm.settings.compose import FIRST_NODE, PINNED_NODE
 from swarmctl.deploy.specs import labels_of
 
 _PIN: Final = "node.id=="
@@ -25,6 +25,7 @@ def pin(spec: ServiceSpec, node_id: str, *, is_temporary: bool) -> None:
     """Keep a service on a node."""
     prefix = _UNLABELLED_FIRST_PIN if is_temporary else _PIN
     spec.task.placement.constraints.append(prefix + node_id)
+    labels_of(spec)[PINNED_NODE] = node_id
     if is_temporary:
         labels_of(spec)[FIRST_NODE] = node_id
 
@@ -41,5 +42,6 @@ def pinned_node(spec: ServiceSpec) -> str:
 def remove_first_pin(spec: ServiceSpec) -> None:
     """Remove the temporary pin that a service's label names, if it has one."""
     if node_id := labels_of(spec).pop(FIRST_NODE, ""):
+        labels_of(spec)[PINNED_NODE] = ""
         constraints = spec.task.placement.constraints
         constraints[:] = [text for text in constraints if text.replace(" ", "") != _PIN + node_id]

@@ -15,6 +15,7 @@ from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.contract import STICKY_LABEL
 from swarm.model import Node, NodeAvailability, NodeState
+from swarm.reports.restore import is_lost, replace_command
 from swarm.scheduler.constraints import has_platform
 from swarm.settings import devices
 from swarm.settings.label_values import is_on
@@ -266,9 +267,15 @@ def _apply(stack: Stack, cluster: ClusterState, service: StackService, choice: _
         advice = "copy its volumes to one node, and remove them from the others"
         if service.name in cluster.services:
             advice = "bring the data to one node, and record that with 'swarm service release --to'"
+        if lost := [key for key in sorted(choice.nodes) if is_lost(cluster.nodes.get(key))]:
+            advice = f"restore the lost node's data, and run '{replace_command(lost[0])}'"
+        advice += f'. If all nodes share that storage, set {STICKY_LABEL}: "false" in deploy.labels'
         report.refuse(f"{choice.reason}, but its data would be split between {hostnames}: {advice}")
     elif node is None:
-        report.refuse("the node with its data has left the swarm: see 'swarm service homes'")
+        report.refuse(
+            "the node with its data has left the swarm: restore the data, and run"
+            f" '{replace_command(min(choice.nodes))}'"
+        )
     elif not may_run_on(service.spec, node):
         report.refuse(f"{choice.reason} on {hostnames}, which its constraints exclude: change them")
     else:

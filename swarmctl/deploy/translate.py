@@ -13,6 +13,7 @@ from swarm.docker.convert import Json
 from swarm.errors import InvalidArgumentError
 from swarm.scheduler import constraints
 from swarm.settings import addressing
+from swarm.settings.compose import PINNED_NODE
 from swarmctl.deploy import lifecycle
 from swarmctl.deploy.colocation import colocate
 from swarmctl.deploy.conflicts import check_conflicts
@@ -140,6 +141,7 @@ def _service_spec(
     labels = (
         name_labels(project, key) | project.labels_of(deploy) | {IMAGE_LABEL: project.image_of(key)}
     )
+    labels[PINNED_NODE] = ""
     derived = port_labels | address_labels(service, report) | access_labels(service, report)
     for label, value in derived.items():
         if labels.setdefault(label, value) != value:

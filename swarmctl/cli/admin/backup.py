@@ -12,7 +12,7 @@ import click
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
-from swarm.reports.restore import reconnect_command
+from swarm.reports.restore import is_lost, reconnect_command, replace_command
 from swarm.util.files import replace_file
 from swarm.util.text import first_line
 from swarmctl.cli.admin.cluster import (
@@ -22,8 +22,10 @@ from swarmctl.cli.admin.cluster import (
     availability_value,
     manager_address,
 )
+from swarmctl.cli.admin.node_replace import tied_to
 from swarmctl.cli.admin.settings import check_log_options
 from swarmctl.cli.parsing.options import add_options, option, pass_client
+from swarmctl.cli.printing.output import printable
 from swarmctl.cli.printing.progress import spinner
 
 BACKUP_TIMEOUT: Final = 120
@@ -45,6 +47,13 @@ the root certificate was rotated after it. Run 'swarm leave --force' or
 
 Remove nodes that are gone with 'swarm node rm --force NODE', so that their
 tasks are replaced at once. To add a manager, run 'swarm node promote NODE'."""
+
+_WAITING: Final = """
+Some services wait for the nodes that had their data. This host counts as a new
+node. For each node that will not return, restore its volumes and directories
+on a successor, and run the command below. Then run 'swarm deploy' in each
+project, because the backup has no images.
+"""
 
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _PASSPHRASE_FILE: Final = option(
@@ -109,12 +118,20 @@ def restore(
         networks = client.networks()
         services = client.services()
         nodes = client.nodes()
+        homes = client.cluster().slot_homes
         address = manager_address(client)
     click.echo(
         f"Swarm restored: current node ({answer.node_id}) is now its manager.\n\n"
         f"It has {len(networks)} networks, {len(services)} services and {len(nodes)} nodes. "
         + _NEXT_STEPS.format(reconnect=reconnect_command(address))
     )
+    waiting = [node for node in nodes if is_lost(node) and tied_to(node.id, services, homes)]
+    if waiting:
+        click.echo(_WAITING)
+    hostname = client.info().hostname
+    for node in waiting:
+        command = replace_command(node.id, "self" if node.hostname == hostname else "")
+        click.echo(printable(f"    {command}  # for {node.hostname}"))
 
 
 def _read(file: Path) -> bytes:

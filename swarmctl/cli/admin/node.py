@@ -38,7 +38,13 @@ _nodes_argument = click.argument(
 )
 
 
-@click.group(cls=Group, lazy={"wait": "swarmctl.cli.admin.node_wait:wait"})
+@click.group(
+    cls=Group,
+    lazy={
+        "wait": "swarmctl.cli.admin.node_wait:wait",
+        "replace": "swarmctl.cli.admin.node_replace:replace",
+    },
+)
 def node() -> None:
     """Manage nodes."""
 

@@ -13,7 +13,7 @@ from swarm.model import Node, NodeState, Reachability, SlotHome, Task, TaskState
 from swarm.reports.facts import NodeFacts
 from swarm.reports.homes import status_of
 from swarm.reports.problems import Problem
-from swarm.reports.restore import NOT_CONNECTED, is_unseen, reconnect_command
+from swarm.reports.restore import NOT_CONNECTED, is_unseen, reconnect_command, replace_command
 from swarm.reports.stalls import Part, Stall, explain
 from swarm.settings.local_data import unprotected_data
 from swarmctl.diagnose.check import Check, failed, note, passed, warning
@@ -125,7 +125,8 @@ def _judge_lost(facts: ClusterFacts, name: str, node: Node) -> Check:
         slots = listed(map(_slot_name, needed))
         fix = f"{start}. Removing the node would not start {slots}"
         if status.successor:
-            fix = f"give {slots} a new home before you remove the old node"
+            fix = f"give {slots} a new home before you remove the old node: "
+            fix += replace_command(node.id, status.successor)
         return failed("nodes", text, fix, "down")
     # Without --force, the command is refused if the node has returned in the meantime.
     reference = name if name == status.hostname and _PLAIN_NAME.fullmatch(name) else node.id

@@ -12,6 +12,7 @@ from manager.cluster.network_keys import with_first_keys, with_rotated_keys
 from manager.cluster.networks import create_network
 from manager.cluster.nodes import register_node, set_presence
 from manager.cluster.restore import mark_unseen_nodes, skip_used_key_times, unconfirmed_services
+from manager.cluster.service_status import count_tasks
 from manager.process.from_backup import read_backup
 from manager.store import Store
 from swarm.api.overswarm.v1 import backup_pb2
@@ -97,3 +98,9 @@ def test_a_restore_avoids_the_addresses_of_newer_tasks(replicas, tmp_path, node_
     restored.restore(saved.index, saved.snapshot)
     (pool,) = restored.view.pools(network.id)
     assert pool.text(pool.next_free(0)) == first
+
+
+def test_a_task_counts_only_once_its_node_has_connected(restored):
+    assert count_tasks(restored.view, "s").running == 0
+    restored.transact(lambda tx: register_node(tx, "w1", DESCRIPTION, "192.0.2.1"))
+    assert count_tasks(restored.view, "s").running == 1

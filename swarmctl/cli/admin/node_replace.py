@@ -1,0 +1,176 @@
+"""The ``swarm node replace`` command."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+
+import click
+
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.api.overswarm.v1.slots_pb2 import FollowSuccessorRequest
+from swarm.client import Client
+from swarm.docker.task_templates import expand_container
+from swarm.errors import NotFoundError, PreconditionError, UnavailableError, UnimplementedError
+from swarm.model import Node, NodeDescription, Service, SlotHome, Task
+from swarm.reports.facts import InventoryFacts, InventoryQuestion, Question
+from swarm.reports.restore import is_lost
+from swarm.scheduler.constraints import satisfies
+from swarm.settings.compose import PINNED_NODE
+from swarm.settings.local_data import is_local_data, is_sticky
+from swarm.settings.pins import pin_of, with_moved_pin
+from swarm.specs import mounts_of, placement_of
+from swarm.util.lookup import lookup
+from swarmctl.cli.parsing.completion import complete_nodes
+from swarmctl.cli.parsing.options import flag, pass_client
+from swarmctl.cli.printing.output import print_warning, printable
+from swarmctl.diagnose.nodes import Nodes
+
+
+@click.command()
+@click.argument("lost", shell_complete=complete_nodes)
+@click.argument("successor", metavar="self|SUCCESSOR", shell_complete=complete_nodes)
+@flag("-f, --force", "Move the services even if the successor lacks their data")
+@pass_client
+def replace(client: Client, lost: str, successor: str, force: bool) -> None:
+    """Let another node take the place of a lost one.
+
+    The lost node's sticky replicas move there, and so do the services that 'swarm deploy' has
+    pinned to it. Your own constraints stay as they are. This copies no data: first restore the
+    volumes and the mounted directories on the successor.
+    """
+    nodes = client.nodes()
+    services = client.services()
+    homes = client.cluster().slot_homes
+    old = _find_lost(lost, nodes, services, homes)
+    new = _find_successor(client.info().node_id if successor == "self" else successor, nodes)
+    names = tied_to(old, services, homes)
+    moving = [service for service in services if service.spec.annotations.name in names]
+    sources: set[str] = set()
+    for service in moving:
+        key = service.spec.annotations.name, old
+        slots = [home.slot for home in homes if (home.service, home.node_id) == key]
+        sources.update(_data_of(service, slots, new))
+    try:
+        _require_data(Nodes(client), new, sources)
+    except (PreconditionError, UnavailableError) as error:
+        if not force:
+            raise PreconditionError(
+                f"{error}, so nothing was moved: restore the data there, or use --force"
+            ) from error
+        print_warning(str(error))
+    for name in sorted(names):
+        request = FollowSuccessorRequest(service=name, lost_node_id=old, successor_id=new.id)
+        try:
+            client.slots.FollowSuccessor(request)
+        except UnimplementedError as error:  # Compatibility with 0.11 and earlier
+            raise PreconditionError("upgrade the managers to Overswarm 0.12 first") from error
+        click.echo(printable(f"{name} moves to {new.hostname}"))
+    if not names:
+        click.echo(f"Nothing is pinned to {old}, and it is the home of no replica.")
+    former = next((node for node in nodes if node.id == old), None)
+    for service in services:
+        for warning in _warnings(service, former or Node(id=old), new, names):
+            print_warning(warning)
+    if former is not None:
+        click.echo(f"Next, remove the lost node: swarm node rm --force {old}")
+
+
+def tied_to(node_id: str, services: Sequence[Service], homes: Sequence[SlotHome]) -> set[str]:
+    """Return the names of the services that have a home or a pin on a node."""
+    names = {home.service for home in homes if home.node_id == node_id}
+    specs = [service.spec for service in services]
+    return names | {spec.annotations.name for spec in specs if pin_of(spec) == node_id}
+
+
+def _find_lost(
+    name: str, nodes: Sequence[Node], services: Sequence[Service], homes: Sequence[SlotHome]
+) -> str:
+    """Return the ID of a lost node, which may have been removed already."""
+    known = {pin_of(service.spec): "" for service in services}
+    known |= {home.node_id: home.hostname for home in homes}
+    known |= {node.id: node.hostname for node in nodes}
+    present = {node.id for node in nodes if not is_lost(node)}
+    candidates = [(key, known[key]) for key in sorted(known.keys() - present - {""})]
+    entry = lookup("node", name, candidates, lambda entry: entry)
+    if entry is None:
+        raise NotFoundError(
+            f"no node {name} is down, or has left services behind: see 'swarm node ls', and give"
+            " a removed node by the ID in 'swarm service ps --no-trunc'"
+        )
+    return entry[0]
+
+
+def _find_successor(name: str, nodes: Sequence[Node]) -> Node:
+    present = [node for node in nodes if not is_lost(node)]
+    node = lookup("node", name, present, lambda node: (node.id, node.hostname))
+    if node is None:
+        raise NotFoundError(f"no node {name} is up: see 'swarm node ls'")
+    return node
+
+
+def _data_of(service: Service, slots: Sequence[int], node: Node) -> Iterator[str]:
+    """Yield the local volumes and host paths that a service expects on a node.
+
+    A sticky service without a home has never run, so it has written nothing yet.
+    """
+    spec = service.spec
+    is_new = is_sticky(spec) and not slots
+    mounts = [mount for mount in mounts_of(spec.task) if mount.read_only or not is_new]
+    container = specs_pb2.ContainerSpec(mounts=mounts)
+    for slot in slots or [1]:
+        task = Task(
+            id="task",
+            service_id=service.id,
+            node_id=node.id,
+            slot=slot,
+            service_annotations=spec.annotations,
+        )
+        for mount in expand_container(
+            container, task, node.description or NodeDescription()
+        ).mounts:
+            mount.read_only = False
+            options = mount.volume_options.driver_config.options
+            if "bind" in options.get("o", "") and "device" in options:
+                yield options["device"]
+            elif mount.type == specs_pb2.MOUNT_TYPE_BIND or is_local_data(mount):
+                yield mount.source
+
+
+def _require_data(nodes: Nodes, node: Node, sources: Collection[str]) -> None:
+    """Raise PreconditionError if a node lacks volumes or paths, and warn of the empty ones."""
+
+    def ask(question: InventoryQuestion) -> InventoryFacts:
+        (answer,) = nodes.ask(Question(inventory=question), node.id)
+        facts = answer.facts.inventory
+        if facts is None or facts.volumes_error:
+            reason = facts.volumes_error if facts else answer.why_unanswered
+            raise UnavailableError(f"{node.hostname} cannot be asked for its data ({reason})")
+        return facts
+
+    if not sources:
+        return
+    paths = {source: source for source in sources if source.startswith("/")}
+    volumes = ask(InventoryQuestion(volumes=tuple(set(sources) - paths.keys()))).volumes
+    paths |= {volume.name: volume.mountpoint for volume in volumes if not volume.options}
+    facts = ask(InventoryQuestion(paths=tuple(paths.values())))
+    empty = {source for source, path in paths.items() if path in facts.empty_paths}
+    if empty:
+        print_warning(f"these are empty on {node.hostname}: {', '.join(sorted(empty))}")
+    found = {*empty, *facts.filled_paths, *(volume.name for volume in volumes)}
+    if missing := set(sources) - found:
+        raise PreconditionError(f"{node.hostname} lacks {', '.join(sorted(missing))}")
+
+
+def _warnings(service: Service, old: Node, new: Node, moved: Collection[str]) -> Iterator[str]:
+    spec = service.spec
+    name = spec.annotations.name
+    if pin_of(spec) == old.id and PINNED_NODE not in spec.annotations.labels:
+        yield f"{name} is from an older release: if its Compose file names {old.id}, change it"
+    task = with_moved_pin(spec, old.id, new.id).task
+    was_there = name in moved or (satisfies(task.placement, old) and old.description is not None)
+    constraints = ", ".join(placement_of(task).constraints)
+    if (was_there or old.id in constraints) and not satisfies(task.placement, new):
+        yield (
+            f"{name} cannot run on {new.hostname} with its constraints ({constraints}):"
+            " change them, or give the node its labels"
+        )
