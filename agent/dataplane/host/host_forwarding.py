@@ -115,7 +115,7 @@ class ForwardingControl:
         """Check and repair the host's forwarding settings and firewall rules."""
         if not self._versions:
             return CheckResult()
-        before = set(self._shared), self._bridges
+        before = self._shared, self._bridges
         wanted = self.objects()
         observed = self._runner.kernel.observe(FORWARDING, wanted)
         result = self._runner.repair(FORWARDING, wanted, observed)
@@ -148,19 +148,15 @@ class ForwardingControl:
     def _recall(self) -> None:
         observed = self._runner.kernel.observe(FORWARDING, {})
         self._inherited = compat_forwarding.recall(observed, self._run_dir)
-        self._shared.clear()
         versions = self._inherited.versions
         if versions and not any(map(self._runner.kernel.forwards_for_others, versions)):
             self._inherited = InheritedClosure()  # The table is from a saved ruleset.
             compat_forwarding.forget(self._run_dir)
 
     def _closed(self) -> set[int]:
-        """Return the IP versions that the host forwards, or is about to, only for the agent.
-
-        A version stays shared if forwarding is switched off again, because engines rely on it.
-        """
+        """Return the IP versions that the host forwards, or is about to, only for the agent."""
         kernel = self._runner.kernel
-        self._shared.update(filter(kernel.forwards_for_others, SYSCTLS))
+        self._shared = set(filter(kernel.forwards_for_others, SYSCTLS))
         forwarded = {*self._versions, *filter(kernel.forwards, SYSCTLS)}
         return (forwarded - self._shared).union(self._inherited.versions)
 

@@ -170,6 +170,9 @@ def test_only_the_sysctl_decides_whether_a_host_routes(site: OutboundHosts, is_r
         meanwhile(f"sysctl -w {setting}")
         assert other.call(packets.ping_until, far, packets.PATIENCE)
     assert "overswarm-forward" not in site.host.sh("nft list tables")
+    meanwhile("sysctl -w net.ipv4.ip_forward=0")
+    assert site.host.sh("sysctl -n net.ipv4.ip_forward").strip() == "2377"
+    assert other.ping(OUTSIDE, timeout=0.3) == 0
 
 
 @pytest.mark.long
