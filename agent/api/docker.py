@@ -32,7 +32,7 @@ from agent.lifecycle.api_process import ApiProcess
 from agent.lifecycle.side_jobs import SIDE_JOBS
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET, EXEC_STREAMS_DIRECTORY
 from swarm.errors import HostError
-from swarm.net.sockets import listen_dual_stack, listen_tcp, listen_unix, split_target
+from swarm.net.sockets import join_address, listen_dual_stack, listen_tcp, listen_unix, split_target
 from swarm.util.backoff import Backoff
 
 GROUP: Final = "docker"
@@ -154,7 +154,7 @@ class DockerSocket:
                     only_local = group.create_task(self._serve(command, [local]))
                     remote = stack.enter_context(await SIDE_JOBS.listen("api-addr", bind))
                     only_local.cancel()  # Its clients move to the process that has both sockets.
-                log.info("engineapi.remote.available")
+                log.info("engineapi.remote.available", address=join_address(*self._remote))
             command += ["--tls-fd", str(remote.fileno())]
             if self._tls:
                 command += ["--tls-files", *map(str, self._tls)]

@@ -323,11 +323,14 @@ class TlsListener:
         except (OSError, ValueError) as error:
             self._reject(classify(error), address, error)
             if isinstance(error, ssl.SSLError):
-                await client.abort_after_alert()
+                await self._turn_away(client, error)
             return False
         finally:
             self._handshakes.leave(task)
         return True
+
+    async def _turn_away(self, client: TlsConnection, _error: ssl.SSLError, /) -> None:
+        await client.abort_after_alert()
 
     async def _established(self, client: TlsConnection, address: str) -> None:
         try:

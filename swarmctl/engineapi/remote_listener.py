@@ -54,6 +54,7 @@ _LIMITS: Final = ListenerLimits(
 )
 """The timeouts are dockerd's. Like dockerd, this port does not limit authenticated clients."""
 
+_NOT_TLS: Final = "Client sent an HTTP request to an HTTPS server: use --tlsverify"
 _REVOKED: Final = "this certificate was revoked, or is not for clients"
 _EXPIRED: Final = "this certificate has expired: create another with 'swarm client-cert create'"
 _NO_ACCESS: Final = (
@@ -184,6 +185,11 @@ class RemoteListener(TlsListener):
     async def _handshake(self, client: TlsConnection, sock: socket.socket, address: str) -> bool:
         client.half_open = True  # A request and a half-close may arrive with the handshake.
         return await super()._handshake(client, sock, address)
+
+    async def _turn_away(self, client: TlsConnection, error: ssl.SSLError, /) -> None:
+        if error.reason == "HTTP_REQUEST" and not client.transport.is_closing():
+            client.transport.write(format_refusal(RefusedError(400, _NOT_TLS)))
+        await super()._turn_away(client, error)
 
     async def _established(self, client: TlsConnection, address: str) -> None:
         der = client.session.getpeercert(binary_form=True)

@@ -177,6 +177,11 @@ async def test_http2_needs_full_access(swarm, port, access, status):
     writer.close()
 
 
+async def test_a_client_without_tls_is_told_so(port):
+    answer = await ask(port, None, "GET /nodes HTTP/1.1")
+    assert re.match(r"(?s)HTTP/1.1 400.*--tlsverify", answer)
+
+
 async def test_revoked_and_missing_certificates(swarm: Any, port: int) -> None:
     context = await certificate(swarm, "laptop", docker="full")
     assert (await ask(port, context, "GET /nodes HTTP/1.1")).startswith("HTTP/1.1 200 OK")

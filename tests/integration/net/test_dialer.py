@@ -514,9 +514,9 @@ async def test_only_managers_give_up_early_on_unacknowledged_data(
     ends, tune = [], relay.tune
     with contextlib.ExitStack() as stack:
 
-        def record(sock):
+        def record(sock, timers):
             ends.append(stack.enter_context(sock.dup()))
-            tune(sock)
+            tune(sock, timers)
 
         monkeypatch.setattr(relay, "tune", record)
         server, client = cluster.member(Role.MANAGER, MANAGER), cluster.member(role, WORKER)
