@@ -30,6 +30,8 @@ UNTRIED = {
     "deploy": "--pull --with-registry-auth",
     "image push": "--platform --quiet",
     "node demote": "--force",
+    # It needs a lost node, as in tests/lab/test_node_replace.py.
+    "node replace": "--force",
     # It needs a DNS server.
     "process run": "--dns",
     # It needs a locked manager.

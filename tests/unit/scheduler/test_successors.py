@@ -1,7 +1,7 @@
 """What is tied to a lost node follows its successor."""
 
 import pytest
-from support.managers.scheduling.checks import CONSTRAINTS
+from support.managers.scheduling.checks import CONSTRAINTS, is_active
 from support.managers.scheduling.queries import deploy, reasons, running
 from support.managers.scheduling.services import constraints_of, labelled, make_spec, scaled
 
@@ -63,12 +63,13 @@ def test_a_pinned_service_explains_its_wait_and_follows(world, sticky, is_remove
     world.cut_off("n1")
     world.run(600)
     if is_removed:
+        world.give_up("n1")
         world.call(lambda tx: remove_node(tx, "n1", {}, force=True))
         world.run(10)
     assert "swarm node replace n1 NODE" in reasons(world)[0]
     for _ in range(2):
         follow(world)
-        assert [task.node_id for task in running(world)] == ["n2", "n2"]
+        assert [task.node_id for task in running(world) if is_active(task)] == ["n2", "n2"]
     for spec in (service(world).spec, service(world).previous_spec):
         assert list(constraints_of(spec.task)) == ["node.labels.ok==yes", "node.id==n2"]
     assert service(world).update_status is None

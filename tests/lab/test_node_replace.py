@@ -1,0 +1,37 @@
+"""No replica starts on a lost node's successor without its data, unless the operator is told."""
+
+import pytest
+from support.docker.docker_clients import docker_lab
+from support.waiting import eventually
+
+pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(400)]
+
+
+def test_the_successor_is_asked_for_each_replicas_volume(tmp_path):
+    with docker_lab("heir", "m1") as hosts:
+
+        def shell(script):
+            result = hosts.lab.run("m1", "sh", "-ec", f"cd {tmp_path}; {script}", timeout=200)
+            assert result.returncode == 0, result.stderr
+            return result.stdout + result.stderr
+
+        hosts.form("m1")
+        shell(
+            "swarm service create -d --name db --sticky --replicas 3 --no-resolve-image"
+            " --stop-signal KILL --mount 'src=data{{.Task.Slot}},dst=/data' busybox"
+            " sh -c 'echo > /data/file; sleep 900'"
+        )
+        eventually(lambda: shell("swarm service homes -q").split(), ["db.1", "db.2", "db.3"])
+        shell("echo a-long-passphrase > phrase; swarm backup --passphrase-file phrase backup")
+        assert "no node m1 is down" in shell("! swarm node replace m1 self")
+        shell("swarm leave --force; swarm restore --passphrase-file phrase backup")
+        shell("docker container prune -f; docker volume rm data2 data3; docker volume create data2")
+
+        refusal = shell("! swarm node replace m1 self")
+        assert "empty on m1: data2\n" in refusal
+        assert "m1 lacks data3, so nothing was moved" in refusal
+        assert "available" not in shell("swarm service homes")
+        forced = shell("swarm node replace --force m1 self")
+        assert "Warning: m1 lacks data3" in forced
+        shell(forced.partition("remove the lost node: ")[2].splitlines()[0])
+        eventually(lambda: len(shell("docker ps -q").split()), 3)
