@@ -131,11 +131,12 @@ def test_a_manager_with_autolock_migrates_moves_its_port_and_reboots(host):
     host.run(f"sed -i 's/--tlsverify/& --max-concurrent-uploads=2/' {DROP_IN}")
     host.run("systemctl daemon-reload; systemctl restart docker")
     host.until("docker swarm update --autolock; docker swarm unlock-key -q > key")
-    script = 'trap "sleep 12; echo clean >> /data/$0; exit" INT; while :; do sleep 1; done'
+    script = 'trap "sleep $1; echo clean >> /data/$0; exit" INT; while :; do sleep 1; done'
     options = f"--stop-signal INT --mount type=bind,src=/root,dst=/data {IMAGE} sh -c '{script}'"
-    host.run(f"docker service create -q --no-resolve-image --stop-grace-period 1m {options} task")
+    # At a shutdown, a container that Docker Swarm has created gets 10 s, whatever its service says.
+    host.run(f"docker service create -q --no-resolve-image {options} task 2")
     host.run(
-        f"docker run -d --name alone --restart unless-stopped --stop-timeout 60 {options} alone"
+        f"docker run -d --name alone --restart unless-stopped --stop-timeout 60 {options} alone 12"
     )
     report = host.run("swarm migrate check")
     assert "Next, on this host: the commands above" in report

@@ -228,6 +228,8 @@ class Clients:
                 client.wait(300)
         self._node.engine.docker("rm", "talker")
         eventually(self.ended, set(self.running))
+        for client in self.running.values():
+            kill_group(client)  # "docker events" outlives its reader.
         return {
             key: (client.returncode, hashlib.sha256(self._file(key, "out").read_bytes()).digest())
             for key, client in self.running.items()

@@ -17,7 +17,8 @@ def test_the_successor_is_asked_for_each_replicas_volume(tmp_path):
 
         hosts.form("m1")
         shell(
-            "swarm service create -d --name db --sticky --replicas 3 --no-resolve-image"
+            "docker service create -d --name db -l overswarm.sticky=true --replicas 3"
+            " --no-resolve-image"
             " --stop-signal KILL --mount 'src=data{{.Task.Slot}},dst=/data' busybox"
             " sh -c 'echo > /data/file; sleep 900'"
         )

@@ -86,7 +86,10 @@ def test_an_engine_that_started_later_keeps_its_forwarding(
     (table,) = found(kernel, PlannedTable)
     assert firewall.closed_versions(table.definition.chains) == {6}
     del kernel.scopes[FORWARDING][HostForwarding, 4]
-    assert control.repair() == CheckResult(drift=1)
+    assert control.repair() == CheckResult()
+    (table,) = found(kernel, PlannedTable)
+    assert firewall.closed_versions(table.definition.chains) == {4, 6}
+    turn_on(kernel)
     control.disable()
     assert kernel.forwards_for_others(4)
     assert len(kernel.scopes[FORWARDING]) == 1
