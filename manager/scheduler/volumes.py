@@ -67,7 +67,7 @@ def why_not_home(
         home = SlotHome(
             service=service.spec.annotations.name, slot=slot.key.number, node_id=slot.home
         )
-    status = status_of(home, view.nodes.all())
+    status = status_of(home, view.nodes.all(), is_stored=home is slot.stored_home)
     problem = status.problem
     if node is not None and not problem:
         problem = f"is not suitable{explain(node)}"

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from swarm.model import Node, NodeAvailability, NodeState, SlotHome
-from swarm.reports.restore import is_lost
+from swarm.reports.restore import is_lost, replace_command
 
 
 class HomeStatus(NamedTuple):
@@ -28,7 +28,7 @@ class HomeStatus(NamedTuple):
     advice: str
 
 
-def status_of(home: SlotHome, nodes: Collection[Node]) -> HomeStatus:
+def status_of(home: SlotHome, nodes: Collection[Node], *, is_stored: bool = True) -> HomeStatus:
     """Return the status of a sticky slot's home node, given all nodes of the cluster."""
     node = next((node for node in nodes if node.id == home.node_id), None)
     known_name = node.hostname if node else home.hostname
@@ -43,7 +43,10 @@ def status_of(home: SlotHome, nodes: Collection[Node]) -> HomeStatus:
             if other.hostname == hostname and is_newer and is_up:
                 namesakes.append(other.id)
         if len(namesakes) == 1:
-            advice = f"if it still has its volumes, run '{release} --to {namesakes[0]}'"
+            command = replace_command(home.node_id, namesakes[0])
+            if not is_stored:  # The slot's first task was only starting there.
+                command = f"{release} --to {namesakes[0]}"
+            advice = f"if it still has its volumes, run '{command}'"
             return HomeStatus(hostname, "has joined again as a new node", namesakes[0], advice)
     advice = (
         f"'{release}' starts it elsewhere without the data; add --to NODE if that node has a copy"

@@ -287,6 +287,8 @@ def _apply(stack: Stack, cluster: ClusterState, service: StackService, choice: _
         verb = "starts" if choice.is_for_start else "runs only"
         service.notes.append(f"{verb} on {hostnames}: {choice.reason}{choice.remark}")
         if not is_available(node):
+            hint = f": if it is lost, run '{replace_command(node.id)}'" if is_lost(node) else ""
             report.warn(
                 f"it can start only on {hostnames}, which is down, disconnected, paused or drained"
+                + hint
             )

@@ -81,7 +81,7 @@ def test_the_projects_serve_their_data_after_a_restore_and_a_reboot(
     assert replace.splitlines()[0] in output
     assert "0/1" in host.run("swarm service ls -f name=site_pinned")
     host.until("swarm service ps --no-trunc site_pinned", f"swarm node replace {old}")
-    assert "lacks /root/site/www, so nothing was moved" in host.attempt(replace).stdout
+    assert "data in /root/site/www, so nothing was moved" in host.attempt(replace).stdout
     assert "site_own cannot run on m1" in host.run(f"mv aside site/www; {replace}")
     host.run("cd shop; swarm deploy", seconds=700)
     assert_serves()

@@ -24,15 +24,15 @@ def test_the_successor_is_asked_for_each_replicas_volume(tmp_path):
         )
         eventually(lambda: shell("swarm service homes -q").split(), ["db.1", "db.2", "db.3"])
         shell("echo a-long-passphrase > phrase; swarm backup --passphrase-file phrase backup")
-        assert "no node m1 is down" in shell("! swarm node replace m1 self")
+        assert "m1 is not a lost node" in shell("! swarm node replace m1 self")
         shell("swarm leave --force; swarm restore --passphrase-file phrase backup")
         shell("docker container prune -f; docker volume rm data2 data3; docker volume create data2")
 
         refusal = shell("! swarm node replace m1 self")
         assert "empty on m1: data2\n" in refusal
-        assert "m1 lacks data3, so nothing was moved" in refusal
+        assert "m1 lacks the data in data3, so nothing was moved" in refusal
         assert "available" not in shell("swarm service homes")
         forced = shell("swarm node replace --force m1 self")
-        assert "Warning: m1 lacks data3" in forced
+        assert "Warning: m1 lacks the data in data3" in forced
         shell(forced.partition("remove the lost node: ")[2].splitlines()[0])
         eventually(lambda: len(shell("docker ps -q").split()), 3)

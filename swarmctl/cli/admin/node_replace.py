@@ -18,7 +18,7 @@ from swarm.scheduler.constraints import satisfies
 from swarm.settings.compose import PINNED_NODE
 from swarm.settings.local_data import is_local_data, is_sticky
 from swarm.settings.pins import pin_of, with_moved_pin
-from swarm.specs import mounts_of, placement_of
+from swarm.specs import mounts_of, placement_of, restart_policy_of
 from swarm.util.lookup import lookup
 from swarmctl.cli.parsing.completion import complete_nodes
 from swarmctl.cli.parsing.options import flag, pass_client
@@ -94,8 +94,8 @@ def _find_lost(
     entry = lookup("node", name, candidates, lambda entry: entry)
     if entry is None:
         raise NotFoundError(
-            f"no node {name} is down, or has left services behind: see 'swarm node ls', and give"
-            " a removed node by the ID in 'swarm service ps --no-trunc'"
+            f"{name} is not a lost node: name one that is down in 'swarm node ls', or give"
+            " a removed one by the ID in 'swarm service ps --no-trunc'"
         )
     return entry[0]
 
@@ -158,7 +158,7 @@ def _require_data(nodes: Nodes, node: Node, sources: Collection[str]) -> None:
         print_warning(f"these are empty on {node.hostname}: {', '.join(sorted(empty))}")
     found = {*empty, *facts.filled_paths, *(volume.name for volume in volumes)}
     if missing := set(sources) - found:
-        raise PreconditionError(f"{node.hostname} lacks {', '.join(sorted(missing))}")
+        raise PreconditionError(f"{node.hostname} lacks the data in {', '.join(sorted(missing))}")
 
 
 def _warnings(service: Service, old: Node, new: Node, moved: Collection[str]) -> Iterator[str]:
@@ -166,6 +166,8 @@ def _warnings(service: Service, old: Node, new: Node, moved: Collection[str]) ->
     name = spec.annotations.name
     if pin_of(spec) == old.id and PINNED_NODE not in spec.annotations.labels:
         yield f"{name} is from an older release: if its Compose file names {old.id}, change it"
+    if name in moved and spec.replicated and not restart_policy_of(spec.task).after_failure:
+        yield f"{name} has the restart condition none: if it stays down, deploy it again"
     task = with_moved_pin(spec, old.id, new.id).task
     was_there = name in moved or (satisfies(task.placement, old) and old.description is not None)
     constraints = ", ".join(placement_of(task).constraints)

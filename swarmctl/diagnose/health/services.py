@@ -18,11 +18,13 @@ from swarm.features import FEATURES_LABEL, Feature
 from swarm.model import JobStatus, Service, Task, TaskReason, TaskState, UpdateState
 from swarm.reports.homes import status_of
 from swarm.reports.job_health import failure_of, is_scheduled, last_success
+from swarm.reports.restore import replace_command
 from swarm.reports.rollout import OBSTACLES, RolloutPhase, RolloutReport, SlotPhase, WaitCause
 from swarm.reports.writers import two_writers
 from swarm.settings.addressing import DISCOVERY
 from swarm.settings.allowlists import effective_key
 from swarm.settings.local_data import risk_of
+from swarm.settings.pins import pin_of
 from swarm.settings.policy import STACK_LABEL
 from swarm.util.durations import SECOND
 from swarmctl.diagnose.check import Check, note, quoted_command, warning
@@ -259,6 +261,9 @@ def _judge_homes(facts: ClusterFacts, service: Service) -> Iterator[Check]:
             command = f"swarm node update --availability active {home.node_id}"
             fix = f"when {status.hostname} may have tasks again, run '{command}'"
             yield replace(check, fix=fix).cured_by(command)
+        elif pin_of(service.spec) == home.node_id:  # A release would leave the pin.
+            fix = f"bring {status.hostname} back, or restore its data elsewhere and run"
+            yield replace(check, fix=f"{fix} '{replace_command(home.node_id)}'")
         else:  # Offer no command, because releasing the slot abandons its data.
             yield replace(check, fix=f"bring {status.hostname} back. Otherwise, {status.advice}")
 

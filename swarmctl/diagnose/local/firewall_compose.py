@@ -9,11 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import takewhile
+from typing import Final
 
 from swarm.linux.firewall import DROP, Filter, Rule
 from swarmctl.diagnose.local.firewall import with_mesh_accepted
 from swarmctl.diagnose.local.firewall_changes import is_iptables_forward
 from swarmctl.diagnose.local.firewall_connections import InboundConnection, sample_clients, verdict
+
+MAX_RULES: Final = 3
+"""Number of rules that one warning quotes."""
 
 
 def users_filters(filters: Sequence[Filter]) -> Iterator[Filter]:
@@ -35,13 +39,13 @@ def lost_rule(
     after: InboundConnection,
     local: Sequence[str],
 ) -> str:
-    """Describe a rule that may turn a client away ``before``, but not ``after``."""
+    """Describe the rules that may turn a client away ``before``, but not ``after``."""
     for client in sample_clients(filters, (before, after), local):
         later = replace(after, client=client)
         if verdict(filters, later) != DROP:
             earlier = replace(before, client=client)
             if lost := refusals(filters, earlier) - refusals(filters, later):
-                return min(lost)
+                return " or ".join(sorted(lost)[:MAX_RULES])
     return ""
 
 

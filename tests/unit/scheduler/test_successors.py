@@ -6,7 +6,6 @@ from support.managers.scheduling.queries import deploy, reasons, running
 from support.managers.scheduling.services import constraints_of, labelled, make_spec, scaled
 
 from manager.cluster.nodes import remove_node
-from manager.cluster.successors import follow_successor
 from swarm.contract import STICKY_LABEL
 from swarm.errors import PreconditionError
 from swarm.settings.compose import FIRST_NODE, HEALTH, PINNED_NODE
@@ -22,12 +21,7 @@ def known_pins(monkeypatch):
 
 
 def follow(world):
-    def build(tx):
-        follow_successor(tx, "web", "n1", "n2")
-        for home in tx.clusters.only().slot_homes:
-            world.checker.data.released(tx, service(world), home.slot, "n2")
-
-    world.call(build)
+    world.call(lambda tx: world.follow_successor("web", "n1", "n2", tx))
     world.run(10)
 
 

@@ -16,6 +16,7 @@ from manager.cluster.file_versions import update_file
 from manager.cluster.homes import release_slot
 from manager.cluster.runtime_spec import files_of
 from manager.cluster.services import create_service, remove_service, update_service
+from manager.cluster.successors import follow_successor
 from manager.cluster.tasks import give_up_task
 from manager.process import task_reaper
 from manager.scheduler import scheduler
@@ -264,10 +265,24 @@ class SimulatedSwarm:
     def follow_advice(self):
         """Run the commands that waiting tasks suggest after their home has joined again."""
         for task in self.store.view.tasks:
-            command = re.search(r"'swarm service release (\S+)\.(\d+) --to (\S+)'", task.status.err)
-            if command and task.service_id in self.store.view.services:
+            if task.service_id not in self.store.view.services:
+                continue
+            text = task.status.err
+            if command := re.search(r"'swarm service release (\S+)\.(\d+) --to (\S+)'", text):
                 self.checker.data.advised(task, command[3])
                 self.release(command[1], int(command[2]), command[3])
+            elif command := re.search(r"'swarm node replace (\S+) (\S+)'", text):
+                self.checker.data.advised(task, command[2])
+                self.write(
+                    partial(self.follow_successor, task.service_annotations.name, *command.groups())
+                )
+
+    def follow_successor(self, name, old, new, tx):
+        homes = tx.clusters.only().slot_homes
+        follow_successor(tx, name, old, new)
+        for home in homes:
+            if (home.service, home.node_id) == (name, old):
+                self.checker.data.released(tx, tx.services.resolve(name), home.slot, new)
 
     def edit_node(self, node_id, change):
         self.write(lambda tx: tx.update(change(tx.nodes.require(node_id))))
