@@ -10,7 +10,7 @@ CHECK_PRIVILEGES = $(PYTHON) -I swarm/linux/capabilities.py
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help privileges runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release test-pythons test-machines test-distribution test-migration-kernel record check docs soak combinations projects histories container-histories endure bench install package image lock clean
+.PHONY: help privileges runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release release-check test-pythons test-machines test-distribution test-migration-kernel record check docs soak combinations projects histories container-histories endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -25,6 +25,7 @@ help:
 	@echo "  make test-all        the other tests of CI: failures, the current Docker and Podman, packages, a stock kernel"
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
 	@echo "  .ci/run [JOB...]     what CI runs: all of the above and make check; .ci/run --list names the jobs"
+	@echo "  make release-check   the whole release procedure, in stages that can be continued and repeated (ARGS=--help)"
 	@echo "  make test-release    variants and the endurance test, to run before a release; not part of CI"
 	@echo "  make test-pythons    a part of these: make demo and make test with each supported Python; PYTHONS='3.12 trixie' selects some"
 	@echo "  make test-machines   the last part of these: the packages on emulated x86-64 and arm64 machines"
@@ -138,6 +139,9 @@ test-release: test-tools
 	@bash deploy/packages.sh acme
 	$(WITH_ENGINES) $(PYTEST) --numprocesses 2 -m release --ignore $(MACHINE_TESTS) --costs 60 $(ARGS)
 	$(if $(ARGS),,$(MAKE) test-pythons test-machines)
+
+release-check: privileges $(STAMP)
+	@$(BIN)/python -m deploy.testing.release_check $(ARGS)
 
 # A version stands for conda-forge's build, and the name of a Debian release for its own Python on a bare system.
 PYTHONS ?= $(shell grep -oP '^python-\K3\.\d+' deploy/programs.txt) trixie

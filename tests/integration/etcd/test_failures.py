@@ -97,8 +97,14 @@ async def test_members_of_etcd_that_hang_or_die(group: Group) -> None:
             if outcomes[command] == "none":
                 await asyncio.sleep(0.02)
 
+    async def await_write() -> None:
+        """Each fault must meet a group that works, however slowly."""
+        earlier = len(outcomes)
+        await until(lambda: "done" in list(outcomes.values())[earlier:])
+
     async def disturb() -> None:
         for _ in range(ROUNDS):
+            await await_write()
             members = dice.sample(group.etcd.members, dice.choice([1, 1, 2, 3]))
             killed = dice.random() < 0.5
             for member in members:
@@ -109,6 +115,7 @@ async def test_members_of_etcd_that_hang_or_die(group: Group) -> None:
                 assert killed or member.process is not None
                 member.start() if killed else member.process.send_signal(signal.SIGCONT)  # type: ignore[union-attr]
             await asyncio.sleep(dice.choice([0.2, 1.0]))
+        await await_write()
         over.set()
 
     async with asyncio.TaskGroup() as tasks:
@@ -118,7 +125,6 @@ async def test_members_of_etcd_that_hang_or_die(group: Group) -> None:
     for each in managers:
         await each.log.read_barrier()
     check(outcomes, managers)
-    assert Counter(outcomes.values())["done"] > 100
 
 
 async def test_a_lease_that_ends_in_the_middle_of_writes(group: Group) -> None:
