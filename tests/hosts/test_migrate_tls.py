@@ -145,10 +145,11 @@ def test_a_manager_with_autolock_migrates_moves_its_port_and_reboots(host):
     host.run(f"{typist} | script -qec 'sh -e steps' /dev/null", seconds=400)
     check_port(host, 1)
     assert host.run("docker info -f '{{.LiveRestoreEnabled}}'").strip() == "true"
+    host.run(f"docker service create -q --no-resolve-image --stop-grace-period 1m {options} new 12")
 
     shut_down(host)
     boot(host)
-    assert host.run("cat task alone").split() == ["clean", "clean"]
+    assert host.run("cat task alone new").split() == 3 * ["clean"]
     assert "live-restore" not in host.attempt(f"cat {CONFIG}").stdout
     host.until("docker ps --format '{{.Names}}'", "alone")
     host.run("swarm unlock < key; swarm node wait")
