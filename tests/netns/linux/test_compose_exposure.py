@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from swarm.api.docker.swarmkit.objects_pb2 import Network
 from swarm.model import Node
 from swarmctl.cli.deploy import exposure
 from swarmctl.deploy.model import ClusterState, Project
@@ -24,7 +25,9 @@ USER = "iptables -A DOCKER-USER -i eth0 ! -s 203.0.113.0/24 -p tcp -j DROP"
 LOST = "no longer matches it"
 
 
-def warnings(monkeypatch, *, rules="", engine=(), defaults=(), nodes=1, socket="", **service):
+def warnings(
+    monkeypatch, *, rules="", engine=(), defaults=(), nodes=1, socket="", ipv6=False, **service
+):
     subprocess.run(["sh", "-ec", SETUP + rules], check=True)
     settings = replace(
         exposure.read_settings(""),
@@ -38,7 +41,8 @@ def warnings(monkeypatch, *, rules="", engine=(), defaults=(), nodes=1, socket="
     config = {"name": "shop", "services": {"db": service}, "networks": {"default": {"name": "n"}}}
     project = Project(config, "/shop")
     members = {f"n{number}": Node(id=f"n{number}") for number in range(nodes)}
-    cluster = ClusterState(id="c", node_id="n0", nodes=members)
+    networks = {"ingress": Network(spec={"ingress": True, "ipv6_enabled": ipv6})}
+    cluster = ClusterState(id="c", node_id="n0", nodes=members, networks=networks)
     stack = translate(project, cluster)
     stack.report.warnings.clear()
     exposure.warn_of_exposure(project, stack, cluster, socket)
@@ -48,7 +52,9 @@ def warnings(monkeypatch, *, rules="", engine=(), defaults=(), nodes=1, socket="
 @pytest.mark.parametrize(
     ("case", "text"),
     [
-        ({"nodes": 2}, ""),
+        ({"nodes": 2, "ipv6": True}, ""),
+        ({"engine": ["--userland-proxy=false"]}, ""),
+        ({"engine": ["--userland-proxy=false"], "ipv6": True}, "IPv6 clients"),
         ({"socket": "/missing"}, "as root"),
         ({"defaults": LOOPBACK}, 'overswarm.publish.8080/tcp: "127.0.0.1"'),
         ({"defaults": LOOPBACK, "ports": [PORT | {"host_ip": "0.0.0.0"}]}, ""),

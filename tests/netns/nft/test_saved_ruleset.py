@@ -43,3 +43,7 @@ def test_a_library_below_the_minimum_is_named(monkeypatch):
     assert nftables_version.version_problem() is None
     monkeypatch.setattr(nftables_version, "MINIMUM", "1.100")
     assert re.match(r"libnftables 1\.\d+\.\d+ is too old", nftables_version.version_problem().text)
+    monkeypatch.setattr(
+        nftables_version, "MINIMUM", nftables_version.version_problem().text.split()[1]
+    )
+    assert nftables_version.version_problem() is None

@@ -13,6 +13,7 @@ from manager.cluster.networks import create_network
 from manager.cluster.nodes import register_node, set_presence
 from manager.cluster.restore import mark_unseen_nodes, skip_used_key_times, unconfirmed_services
 from manager.cluster.service_status import count_tasks
+from manager.cluster.successors import follow_successor
 from manager.process.from_backup import read_backup
 from manager.store import Store
 from swarm.api.overswarm.v1 import backup_pb2
@@ -104,3 +105,9 @@ def test_a_task_counts_only_once_its_node_has_connected(restored):
     assert count_tasks(restored.view, "s").running == 0
     restored.transact(lambda tx: register_node(tx, "w1", DESCRIPTION, "192.0.2.1"))
     assert count_tasks(restored.view, "s").running == 1
+
+
+def test_a_successor_does_not_wait_until_the_lost_node_is_down(restored):
+    restored.transact(lambda tx: tx.create(Cluster(id="c")))
+    restored.transact(lambda tx: follow_successor(tx, "web", "w1", "new"))
+    assert restored.view.tasks.require("t1").desired_state is TaskState.SHUTDOWN

@@ -77,3 +77,11 @@ def test_a_job_begins_no_new_run(world):
     before = service(world).job_status
     follow(world)
     assert (pin_of(service(world).spec), service(world).job_status) == ("n2", before)
+
+
+def test_replicas_on_other_nodes_keep_their_homes(world):
+    deploy(world, labelled(world.spec("web", replicas=3), {STICKY_LABEL: "true"}))
+    world.cut_off("n1")
+    world.run(600)
+    follow(world)
+    assert sorted(task.node_id for task in running(world) if is_active(task)) == ["n2", "n2", "n3"]
