@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import stat
@@ -70,6 +71,18 @@ def stopped_servers(pids: Sequence[int], inodes: Collection[str]) -> tuple[str, 
     served = dict(socket_owners(set(pids) - stopped))
     unserved = set(inodes) - served.keys()
     return tuple(sorted({name for inode, name in socket_owners(stopped) if inode in unserved}))
+
+
+def oldest(pids: Sequence[int]) -> int:
+    """Return the process that has started first, or 0. It need not have the lowest ID."""
+
+    def start_ticks(pid: int) -> float:
+        try:
+            return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()[19])
+        except (OSError, IndexError):
+            return math.inf
+
+    return min(pids, key=start_ticks, default=0)
 
 
 def _is_stopped(pid: int) -> bool:

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from agent.diagnostics import listeners
-from agent.diagnostics.processes import Processes, name_servers_of, stopped_servers
+from agent.diagnostics.processes import Processes, name_servers_of, oldest, stopped_servers
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import SwarmError
@@ -64,7 +64,7 @@ def look_inside(interior: Interior, processes: Processes, other_node: IPAddress 
         addresses=tuple(sorted(present)) if len(present) <= MAX_TASK_ADDRESSES else (),
         stopped_servers=stopped_servers(pids, {sock.inode for sock in listening}),
     )
-    return replace(interior, facts=task, pid=min(pids, default=0))
+    return replace(interior, facts=task, pid=oldest(pids))
 
 
 def with_name_servers(interior: Interior) -> Interior:
