@@ -145,7 +145,8 @@ def test_a_manager_with_autolock_migrates_moves_its_port_and_reboots(host):
     host.run(f"{typist} | script -qec 'sh -e steps' /dev/null", seconds=400)
     check_port(host, 1)
     assert host.run("docker info -f '{{.LiveRestoreEnabled}}'").strip() == "true"
-    host.run(f"docker service create -q --no-resolve-image --stop-grace-period 1m {options} new 12")
+    as_deployed = "--stop-grace-period 1m --label overswarm.health=patient"
+    host.run(f"docker service create -q --no-resolve-image {as_deployed} {options} new 12")
 
     shut_down(host)
     boot(host)
