@@ -256,7 +256,9 @@ def reboot(lab, host):
 
 
 @pytest.mark.release
-def test_a_cluster_with_an_engine_upgrades_and_goes_back(lab, release_without_esp_in_udp, tmp_path):
+def test_a_cluster_with_an_engine_upgrades_and_goes_back(
+    lab, release_without_esp_in_udp, previous_release, tmp_path
+):
     require_engine()
     prepare_kernel()
     with release_without_esp_in_udp.daemons():
@@ -282,6 +284,8 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(lab, release_without_es
         site.transfer("d1", "w1")
         exhaust_dockers_format(site)
         show("going back")
+        releases.downgrade(lab, "w1", previous_release)  # as the changelog prescribes
+        eventually(lambda: "set secured" in site.sh("w1", "nft list sets"), False, seconds=SECONDS)
         releases.downgrade(lab, "w1", release_without_esp_in_udp)
         site.await_format(*PAIR, in_udp=False)
         site.await_connection()
