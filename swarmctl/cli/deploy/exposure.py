@@ -6,8 +6,9 @@ A port whose file names its addresses or its clients gets no warning for what th
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections import Counter
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Final
@@ -24,9 +25,12 @@ from swarmctl.deploy.ports import port_key, protocol_of
 from swarmctl.deploy.specs import labels_of
 from swarmctl.diagnose.local.firewall import Host, read_host
 from swarmctl.diagnose.local.firewall_changes import MESH
-from swarmctl.diagnose.local.firewall_compose import lost_rule, refusals, users_filters
+from swarmctl.diagnose.local.firewall_compose import lost_rule, refusals, signature, users_filters
 from swarmctl.diagnose.local.firewall_connections import InboundConnection, Interface
 from swarmctl.migrate.options import Options
+
+MAX_WARNINGS: Final = 20
+"""Number of a service's ports that get a warning each. The rest are counted."""
 
 _BRIDGE: Final = "com.docker.network.bridge."
 _BINDING: Final = f"{_BRIDGE}host_binding_ipv4"
@@ -45,6 +49,8 @@ class HostSettings:
     filters: Sequence[Filter]
     forwards: bool
     """Whether the host would forward IPv4 packets without the daemon."""
+    lost_rules: dict[Hashable, str] = field(default_factory=dict)
+    """The results of ``lost_rule``, which is too slow to repeat for each port of a range."""
 
 
 def read_settings(engine_socket: str) -> HostSettings:
@@ -83,9 +89,18 @@ def warn_of_exposure(
                 f" 'swarm deploy --dry-run' as root ({error})"
             )
         return
+    counts: Counter[str] = Counter()
     for service, port in ports:
         if text := _judge(project, service, port, cluster, settings):
-            stack.report.warn(f"service {service.key}: port {port_key(port)} {text}")
+            counts[service.key] += 1
+            if counts[service.key] <= MAX_WARNINGS:
+                stack.report.warn(f"service {service.key}: port {port_key(port)} {text}")
+    for key, count in counts.items():
+        if count > MAX_WARNINGS:
+            stack.report.warn(
+                f"service {key}: {count - MAX_WARNINGS} more of its ports may become more open: the"
+                f" labels {addressing.PUBLISH} and {allowlists.CLIENTS} cover all of its ports"
+            )
 
 
 def _open_ports(stack: Stack) -> Iterator[tuple[StackService, PortConfig]]:
@@ -169,7 +184,12 @@ def _lost_protections(
         before = replace(after, mesh=bridge if has_nat else None, target_port=str(port.target_port))
         if port.publish_mode == PUBLISH_MODE_HOST:
             after = replace(before, mesh=settings.host.dockers_mesh)
-        if rule := lost_rule(settings.filters, before, after, settings.host.local):
+        key = signature(settings.filters, before), signature(settings.filters, after)
+        if key not in settings.lost_rules:
+            settings.lost_rules[key] = lost_rule(
+                settings.filters, before, after, settings.host.local
+            )
+        if rule := settings.lost_rules[key]:
             yield f"{rule} no longer matches it"
         restrictions |= refusals(settings.filters, before)
     if restrictions and (has_ipv6 or len(cluster.nodes) > 1):

@@ -6,7 +6,7 @@ interface and address, and keeps the published port. This module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace
 from itertools import takewhile
 from typing import Final
@@ -47,6 +47,14 @@ def lost_rule(
             if lost := refusals(filters, earlier) - refusals(filters, later):
                 return " or ".join(sorted(lost)[:MAX_RULES])
     return ""
+
+
+def signature(filters: Sequence[Filter], connection: InboundConnection) -> Hashable:
+    """Return a value that two connections share if the rules cannot tell their ports apart."""
+    reached = []
+    for table in filters:
+        reached += [tuple(map(id, table.walk(packet))) for packet in connection.packets(table)]
+    return replace(connection, port="", target_port=""), tuple(reached)
 
 
 def refusals(filters: Sequence[Filter], connection: InboundConnection) -> set[str]:

@@ -2,6 +2,7 @@
 
 import subprocess
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -81,3 +82,13 @@ def warnings(
 def test_a_port_that_becomes_more_open_gets_a_warning(own_ports, monkeypatch, case, text):
     found = warnings(monkeypatch, **case)
     assert [text in warning for warning in found] == [True] * bool(text), found
+
+
+def test_a_range_is_searched_once_for_each_kind_of_port_and_summarised(own_ports, monkeypatch):
+    search = Mock(wraps=exposure.lost_rule)
+    monkeypatch.setattr(exposure, "lost_rule", search)
+    ports = [{"target": 1000 + n, "published": str(2000 + n)} for n in range(100)]
+    *single, rest = warnings(monkeypatch, rules=f"{USER} --dport 1050:1099", ports=ports)
+    assert (len(single), search.call_count) == (exposure.MAX_WARNINGS, 2)
+    assert "port 2050/tcp" in single[0]
+    assert "30 more" in rest
