@@ -22,7 +22,10 @@ def test_the_successor_is_asked_for_each_replicas_volume(tmp_path):
             " --stop-signal KILL --mount 'src=data{{.Task.Slot}},dst=/data' busybox"
             " sh -c 'echo > /data/file; sleep 900'"
         )
-        eventually(lambda: shell("swarm service homes -q").split(), ["db.1", "db.2", "db.3"])
+        shell("swarm service create -d --name gone --sticky -- sleep 900")
+        slots = ["db.1", "db.2", "db.3", "gone.1"]
+        eventually(lambda: shell("swarm service homes -q").split(), slots)
+        shell("swarm service rm gone")
         shell("echo a-long-passphrase > phrase; swarm backup --passphrase-file phrase backup")
         assert "m1 is not a lost node" in shell("! swarm node replace m1 self")
         shell("swarm leave --force; swarm restore --passphrase-file phrase backup")
@@ -34,5 +37,6 @@ def test_the_successor_is_asked_for_each_replicas_volume(tmp_path):
         assert "available" not in shell("swarm service homes")
         forced = shell("swarm node replace --force m1 self")
         assert "Warning: m1 lacks the data in data3" in forced
+        assert "Warning: gone was removed" in forced
         shell(forced.partition("remove the lost node: ")[2].splitlines()[0])
         eventually(lambda: len(shell("docker ps -q").split()), 3)

@@ -58,6 +58,8 @@ def replace(client: Client, lost: str, successor: str, force: bool) -> None:
                 f"{error}, so nothing was moved: restore the data there, or use --force"
             ) from error
         print_warning(str(error))
+    for name in sorted(names.difference(service.spec.annotations.name for service in moving)):
+        print_warning(f"{name} was removed, so check the successor's data before you recreate it")
     for name in sorted(names):
         request = FollowSuccessorRequest(service=name, lost_node_id=old, successor_id=new.id)
         try:
