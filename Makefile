@@ -40,7 +40,7 @@ help:
 	@echo "  make histories       random histories of services, compared with a real Docker swarm: SEEDS=300 FIRST=0 (ARGS=--help)"
 	@echo "  make container-histories  the same for standalone containers and their networks: SEEDS=40 FIRST=0 (ARGS=--help)"
 	@echo "  make endure          real daemons and engines under random operations and faults: MINUTES=30 SEED=1 (ARGS=--help)"
-	@echo "  make bench           measurements against a baseline: ONLY='traffic names' selects some, RUNS=3 repeats them"
+	@echo "  make bench           the manual's measurements: ONLY='fastpath names' selects some, RUNS=3 repeats them"
 	@echo
 	@echo "  make package         build a .deb, an .rpm and a tarball in dist/; ARCH=aarch64 builds them for arm64"
 	@echo "  make image           build a container image that runs the daemon"
@@ -199,7 +199,7 @@ ONLY ?=
 RUNS ?= 1
 
 bench: runtime $(PROGRAMS)
-	@bash deploy/packages.sh engine test bench ssh
+	@bash deploy/packages.sh engine test bench
 	$(WITH_ENGINES) $(BIN)/python -m tests.bench --runs $(RUNS) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ONLY)
 
 # The generator has an environment of its own, so that only "make docs" downloads it.

@@ -13,8 +13,8 @@
 #   package what is needed to build the packages
 #   package-x86_64, package-aarch64  the same for one architecture, which need not be this machine's
 #   test    tools that the tests call
-#   bench   tools that the benchmarks compare against
-#   ssh     an SSH client and server, for the recipes of the manual and a benchmark
+#   bench   the load generator of the DNS benchmark
+#   ssh     an SSH client and server, for the recipes of the manual
 #   monitoring  Prometheus, for the test of the alerting rules
 #   discovery  keepalived, Avahi and BIRD, for the tests of floating addresses, multicast and bridged networks
 #   resolvers  BIND, and compilers for glibc and musl, for the tests of DNS clients
@@ -144,10 +144,7 @@ for group in "$@"; do
       need npm program npm
       ;;
     browser) need chromium program chromium ;;
-    bench)
-      need iperf3 program iperf3
-      need dnsperf program dnsperf
-      ;;
+    bench) need dnsperf program dnsperf ;;
     ssh)
       need openssh-client program ssh
       need openssh-server program sshd

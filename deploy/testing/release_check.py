@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -30,6 +30,13 @@ FOLDERS: Final = {
 }
 """The stages that run the tests marked ``release``, each with its folders in ``tests``."""
 
+BENCHMARKS: Final = (
+    *("application", "full_stack", "fastpath", "bridged", "ipvs", "unreachable", "tasks", "images"),
+    *("names", "polls", "quorum_polls", "dense_host", "many_projects", "restart", "lost_leader"),
+    *("many_nodes", "gossip_detection", "fleet", "migration", "idle"),
+)
+"""The benchmarks, in the order of the manual's measurements. Each is a stage."""
+
 STAGES: Final = {
     "ci": ".ci/run",
     **{
@@ -43,7 +50,7 @@ STAGES: Final = {
     "histories": "make histories",
     "container-histories": "make container-histories",
     "endure": "make endure MINUTES=60",
-    "bench": "make bench",
+    **{f"bench-{name}": f"make bench ONLY={name}" for name in BENCHMARKS},
     "docs": "make docs",
     "packages": "make package ARCH=x86_64 && make package ARCH=aarch64"
     " && cd dist && sha256sum --check SHA256SUMS",
@@ -56,7 +63,9 @@ _SELECTIONS: Final = (
     "MAKEFLAGS",
     "ARGS",
     "SEEDS",
+    "FIRST",
     "ONLY",
+    "ROUNDS",
     "PYTHONS",
     "PYTEST_ADDOPTS",
     "OVERSWARM_PACKAGE",
@@ -84,6 +93,21 @@ def clean_commit() -> str:
     return subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], text=True).strip()
 
 
+def _is_selection(variable: str) -> bool:
+    return variable in _SELECTIONS or "SWARM_BENCH_" in variable
+
+
+@contextlib.contextmanager
+def _locked(record: Path, stage: str) -> Iterator[None]:
+    """Exit if another release check runs the stage. Different stages can run side by side."""
+    with (record / f"{stage}.lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            sys.exit(f"error: another release check runs the stage {stage}: wait for it")
+        yield
+
+
 def run_stage(record: Path, stage: str, command: str) -> None:
     """Run a stage and store its result. An interrupted stage counts as not run."""
     commit = clean_commit()
@@ -91,7 +115,7 @@ def run_stage(record: Path, stage: str, command: str) -> None:
     path.unlink(missing_ok=True)
     log_path = path.with_suffix(".log")
     print(f"==> {stage}: {command} > {log_path}", flush=True)
-    env = {name: value for name, value in os.environ.items() if name not in _SELECTIONS}
+    env = {name: value for name, value in os.environ.items() if not _is_selection(name)}
     env["CI"] = "true"  # A skipped test fails.
     started = time.monotonic()
     with log_path.open("w") as log:
@@ -121,7 +145,7 @@ def summarise(record: Path, stages: Mapping[str, str]) -> bool:
     results = {stage: read_result(record, stage) for stage in stages}
     for stage, (outcome, commit, seconds) in results.items():
         duration = timedelta(seconds=seconds) if commit else ""
-        print(f"{stage:<20} {outcome:<8} {commit} {duration}".rstrip())
+        print(f"{stage:<22} {outcome:<8} {commit} {duration}".rstrip())
     passed = sum(result.outcome == PASSED for result in results.values())
     total = timedelta(seconds=sum(result.seconds for result in results.values()))
     print(f"{passed} of {len(results)} stages have passed. Duration: {total}. Logs: {record}")
@@ -141,14 +165,11 @@ def main(arguments: Sequence[str], stages: Mapping[str, str] = STAGES) -> int:
     record: Path = options.record
     if not options.summary:
         record.mkdir(parents=True, exist_ok=True)
-        with (record / "lock").open("w") as lock, contextlib.suppress(KeyboardInterrupt):
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                sys.exit(f"error: another release check uses {record}: wait for it")
-            remaining = [stage for stage in stages if not read_result(record, stage).commit]
+        remaining = (stage for stage in stages if not read_result(record, stage).commit)
+        with contextlib.suppress(KeyboardInterrupt):
             for stage in options.stage or remaining:
-                run_stage(record, stage, stages[stage])
+                with _locked(record, stage):
+                    run_stage(record, stage, stages[stage])
     return 0 if summarise(record, stages) else 1
 
 

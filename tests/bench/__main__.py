@@ -2,7 +2,8 @@
 
 A benchmark is a module of this folder with ``run() -> Sequence[Row]``; the first line of its
 docstring is the table's title. Progress goes to standard error, results to standard output. The
-status is 1 when a benchmark failed, 0 otherwise, whatever was measured.
+status is 1 when a benchmark failed, or was skipped while ``CI`` is set. It never depends on what
+was measured.
 
 A confidence interval only covers the noise within one run. ``--runs`` repeats each benchmark with a
 new set-up, and adds a table with the range of each figure.
@@ -86,7 +87,8 @@ def main() -> int:
     if chosen.json:
         json.dump({"machine": _machine(), "benchmarks": results}, sys.stdout, indent=2)
         print()
-    return 1 if any("failed" in result for result in results.values()) else 0
+    unwanted = {"failed", "skipped"} if os.environ.get("CI") else {"failed"}
+    return 1 if any(unwanted & result.keys() for result in results.values()) else 0
 
 
 def _positive(text: str) -> int:

@@ -47,8 +47,7 @@ def run() -> Sequence[Row]:
         task = conversations.container_netns(lab, FAR, "service")
         virtual = Route(client, task, _resolve(client, "service"))
         wait_until(partial(connects, virtual), seconds=60, what="the service does not work")
-        rows += _rows(", with a service", ours, docker)
-        return [*rows, *_rows(", virtual address", {TWO: virtual}, docker, target=None)]
+        return [*rows, *_rows(", with a service", {TWO: ours[TWO]}, docker)]
 
 
 def _ours(lab: Lab) -> dict[str, Route]:
@@ -74,12 +73,7 @@ def _ours(lab: Lab) -> dict[str, Route]:
     return routes
 
 
-def _rows(
-    suffix: str,
-    ours: Mapping[str, Route],
-    docker: Mapping[str, Route],
-    target: float | None = TARGET,
-) -> Iterator[Row]:
+def _rows(suffix: str, ours: Mapping[str, Route], docker: Mapping[str, Route]) -> Iterator[Row]:
     for path, route in ours.items():
         progress(path + suffix)
         for what, unit, measure in WORKLOADS:
@@ -87,5 +81,5 @@ def _rows(
             rates = alternate(steps, ROUNDS)
             title = f"{path}{suffix}: {what} per CPU second"
             yield compare(
-                title, rates["ours"], rates["Docker"], unit=unit, peer="Docker", target=target
+                title, rates["ours"], rates["Docker"], unit=unit, peer="Docker", target=TARGET
             )

@@ -2,8 +2,8 @@
 
 One service grows in steps. A sample of its tasks, including the newest, must then reach each other
 and a second node by name, and an address outside the overlay. On Overswarm, that is repeated
-during and after a restart of the daemon. This needs about 12 GiB of memory, unless the variable
-``SWARM_BENCH_TASKS`` sets a smaller number.
+during and after a restart of the daemon, and then :mod:`bench.restart` times further restarts. This
+needs about 12 GiB of memory, unless the variable ``SWARM_BENCH_TASKS`` sets a smaller number.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from bench import restart
 from bench.footprint import own_cpu_seconds, pss_of
-from bench.swarms import PEER, Client, Swarm, two_swarms
+from bench.swarms import NETWORK, PEER, Client, Swarm, our_swarm, two_swarms
 from bench.table import Row, progress
 from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import find_module, start_time, wait_until
@@ -26,20 +27,22 @@ from swarmctl.lab.processes import find_module, start_time, wait_until
 TASKS: Final = int(os.environ.get("SWARM_BENCH_TASKS", "1500"))
 STEP: Final = min(100, TASKS // 2)
 SAMPLE: Final = 10
-PATIENCE: Final = 180.0
+PATIENCE: Final = 90.0
 """Seconds without a further running task after which a host counts as full."""
 GOALS: Final = {100: "<= 0.6", 1000: "<= 0.4"}
-SERVER: Final = (IMAGE, "httpd", "-f", "-h", "/www")
 
 
 def run() -> Sequence[Row]:
-    rows = []
-    for side, trial in enumerate((_ours, _theirs)):
-        with two_swarms("dense", workers=1) as swarms:
-            for row in trial(swarms[side]):
-                progress(f"{row.what}: {row.value:.2f} {row.unit}")
-                rows.append(row)
-    return rows
+    with our_swarm("dense", workers=2, subnet=restart.SUBNET) as ours:
+        rows = list(_shown(_ours(ours)))
+    with two_swarms("dense", workers=1, subnet=restart.SUBNET) as (_, theirs):
+        return [*rows, *_shown(_theirs(theirs))]
+
+
+def _shown(rows: Iterator[Row]) -> Iterator[Row]:
+    for row in rows:
+        progress(f"{row.what}: {row.value:.2f} {row.unit}")
+        yield row
 
 
 def _ours(swarm: Swarm) -> Iterator[Row]:
@@ -48,7 +51,7 @@ def _ours(swarm: Swarm) -> Iterator[Row]:
     (dockerd,) = (pid for pid, name in swarm.processes().items() if name == "dockerd")
     for count in range(STEP, TASKS + 1, STEP):
         agent_before, engine_before = own_cpu_seconds(agent), own_cpu_seconds(dockerd)
-        if (running := scale(swarm, count)) < count:
+        if (running := _scale(swarm, count)) < count:
             raise RuntimeError(f"only {running} of {count} tasks run")
         seconds = own_cpu_seconds(agent) - agent_before
         share = seconds / (own_cpu_seconds(dockerd) - engine_before)
@@ -65,6 +68,7 @@ def _ours(swarm: Swarm) -> Iterator[Row]:
     progress(doctor.stdout + doctor.stderr)
     what = f"swarm doctor, with exit status {doctor.returncode}"
     yield Row(what=what, value=time.monotonic() - began, unit="s")
+    yield from restart.measure(swarm, f"{TASKS} tasks")
 
 
 def _check_restart(swarm: Swarm) -> None:
@@ -78,7 +82,9 @@ def _check_restart(swarm: Swarm) -> None:
     wait_until(lambda: not any(map(start_time, stopped)), seconds=120, what="the daemon runs")
     check("during")
     swarm.lab.start("m1")
-    swarm.manager.docker("run", "--rm", "--network=dense", IMAGE, "wget", "-qO-", "http://web/")
+    swarm.manager.docker(
+        "run", "--rm", f"--network={NETWORK}", IMAGE, "wget", "-qO-", "http://web/"
+    )
     time.sleep(TASKS / 20)  # A task that the daemon fails to adopt is replaced meanwhile.
     check("after")
     if replaced := containers - swarm.containers("web"):
@@ -89,7 +95,7 @@ def _theirs(swarm: Swarm) -> Iterator[Row]:
     _create_services(swarm, "dnsrr")  # Docker's virtual addresses need IPVS.
     running = 0
     for count in range(STEP, TASKS + 1, STEP):
-        running = scale(swarm, count)
+        running = _scale(swarm, count)
         progress(f"{PEER} runs {running} of {count} tasks")
         if running < count:
             break
@@ -100,18 +106,13 @@ def _theirs(swarm: Swarm) -> Iterator[Row]:
 
 
 def _create_services(swarm: Swarm, mode: str) -> None:
-    docker = swarm.manager.docker
-    docker("network", "create", "-d", "overlay", "--attachable", "--subnet=10.200.0.0/20", "dense")
     for name, role, replicas in (("web", "manager", 0), ("far", "worker", 1)):
-        docker(
-            "service", "create", "--detach", "--no-resolve-image", f"--name={name}",
-            "--network=dense", f"--endpoint-mode={mode}", "--stop-signal=KILL",
-            f"--constraint=node.role=={role}", f"--replicas={replicas}", *SERVER,
-        )  # fmt: skip
+        placement = (f"--constraint=node.role=={role}", f"--replicas={replicas}")
+        swarm.create_service(name, f"--endpoint-mode={mode}", *placement, *restart.SERVER)
     swarm.await_tasks("far", 1)
 
 
-def scale(swarm: Swarm, count: int) -> int:
+def _scale(swarm: Swarm, count: int) -> int:
     """Scale the service, and return how many tasks run once that number has stopped growing."""
     swarm.manager.docker("service", "scale", "--detach", f"web={count}")
     most, grown_at = 0, time.monotonic()

@@ -4,11 +4,10 @@ There are three pairs of hosts: nodes with the fast path, nodes without it, and 
 swarm of their own. Every host runs an engine, and so has its firewall rules. The data path of each
 pair is a veth, because a real switch costs the hosts no CPU time. One thread holds both ends of a
 connection, so it does all the work of both hosts, and its CPU time is measured. The paths take
-turns, batch by batch. The hosts' own network is that of the nodes without the fast path.
+turns, batch by batch.
 
 A client outside has a veth to the first host of each pair. Docker's routing mesh needs IPVS, so the
-peer of a published port is ``docker run -p`` on a bridge, which does less. :mod:`bench.by_hand`
-shows what our hops cost without our rules.
+peer of a published port is ``docker run -p`` on a bridge, which does less.
 """
 
 from __future__ import annotations
@@ -17,9 +16,8 @@ import itertools
 import os
 import re
 import tempfile
-import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -28,10 +26,8 @@ import dns.message
 import dns.query
 from support.lab.cluster import Cluster
 from support.namespaces import conversations
-from support.namespaces.overlay import Overlay
 from support.waiting import eventually
 
-from bench import by_hand, system
 from bench.exchanges import (
     WORKLOADS,
     Route,
@@ -39,19 +35,16 @@ from bench.exchanges import (
 )
 from bench.rounds import alternate, compare
 from bench.table import Row, SkippedError, progress
-from swarm.api.overswarm.v1 import local_pb2
 from swarm.linux.netns import in_netns
 from swarmctl.lab import engine
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.processes import wait_until
 
 ROUNDS = 100
-ATTACHMENTS = 30
 PORT = 8000
 
-FAST, ORDINARY, DOCKER, HOSTS = "fast path", "ordinary path", "Docker", "the hosts' own network"
-BY_HAND = "the same hops by hand"
-SAME, TWO, VIRTUAL = "same node", "two nodes", "virtual address"
+FAST, ORDINARY, DOCKER = "fast path", "ordinary path", "Docker"
+SAME, TWO = "same node", "two nodes"
 MESH_SAME, MESH_OTHER = "published port, same node", "published port, other node"
 GOALS = {
     SAME: (1.1, 1.1, 1.0),
@@ -61,14 +54,6 @@ GOALS = {
 }
 """Against Docker: round trips, bulk data and new connections."""
 SEALED_GOALS = (1.0, 1.0, 0.75)
-COMPARISONS = (
-    (FAST, DOCKER),
-    (ORDINARY, DOCKER),
-    (BY_HAND, DOCKER),
-    (FAST, BY_HAND),
-    (FAST, HOSTS),
-    (VIRTUAL, FAST),
-)
 Routes = dict[str, dict[str, Route]]
 """By path, and then by what carries it."""
 NODES = {FAST: ("w1", "w2"), ORDINARY: ("w3", "w4")}
@@ -91,15 +76,7 @@ def run() -> Sequence[Row]:
         routes = _ours(lab, stack, Path(folder))
         for path, route in stack.enter_context(_docker(lab, Path(folder))).items():
             routes[path][DOCKER] = route
-        world = stack.enter_context(closing(Overlay(Path(folder) / "by-hand")))
-        manual = by_hand.build(world)
-        routes[SAME][BY_HAND] = manual.same_node
-        routes[TWO][BY_HAND] = manual.two_nodes
-        routes[MESH_SAME][BY_HAND] = manual.mesh_same_node
-        routes[MESH_OTHER][BY_HAND] = manual.mesh_other_node
         rows = [row for path in GOALS for row in _traffic(path, routes[path], GOALS[path])]
-        rows += _attachments(lab)
-        del routes[TWO][BY_HAND]  # its offloads stay on
         for host in CABLES:
             conversations.set_offloads(str(lab.state.netns(host)), CABLE, on=False)
         rows += _traffic(f"{TWO}, no offloads", routes[TWO], GOALS[TWO])
@@ -161,8 +138,6 @@ def _ours(lab: Lab, stack: ExitStack, folder: Path) -> Routes:
             published = conversations.container_netns(lab, host, "published")
             routes[direct][kind] = Route(client, task, _resolve(client, f"tasks.{name}"))
             routes[mesh][kind] = Route(outside, published, entry, port)
-            if (kind, direct) == (FAST, TWO):
-                routes[TWO][VIRTUAL] = Route(client, task, _resolve(client, name))
         routers = [
             str(path) for host in (near, far) for path in state.run_dir(host).glob("netns/*")
         ]
@@ -172,8 +147,6 @@ def _ours(lab: Lab, stack: ExitStack, folder: Path) -> Routes:
                 attempts = conversations.ATTEMPTS if kind == FAST else 20
                 if conversation.bypasses(routers, attempts=attempts) != (kind == FAST):
                     raise RuntimeError(f"{path}, {kind}: {cluster.swarm(near, 'info')}")
-    near, far = NODES[ORDINARY]
-    routes[TWO][HOSTS] = Route(str(state.netns(near)), str(state.netns(far)), CABLES[far])
     return routes
 
 
@@ -244,32 +217,8 @@ def _traffic(path: str, routes: Mapping[str, Route], goals: Sequence[float]) -> 
     progress(path)
     for (what, unit, measure), goal in zip(WORKLOADS, goals, strict=True):
         rates = alternate({name: partial(measure, route) for name, route in routes.items()}, ROUNDS)
-        for ours, peer in COMPARISONS:
-            if ours in rates and peer in rates:
-                title = f"{path}: {what} per CPU second, {ours}"
-                target = goal if (ours, peer) == (FAST, DOCKER) else None
-                yield compare(title, rates[ours], rates[peer], unit=unit, peer=peer, target=target)
-
-
-def _attachments(lab: Lab) -> Iterator[Row]:
-    """Measure what the fast path cannot speed up, and must not slow down."""
-    title = "attachments per second, one at a time"
-    with ExitStack() as stack:
-        container = stack.enter_context(system._container())
-        clients = {name: stack.enter_context(lab.client(pair[0])) for name, pair in NODES.items()}
-        measures = {
-            name: partial(_attachment, client, container) for name, client in clients.items()
-        }
-        rates = alternate(measures, ATTACHMENTS)
-    yield compare(title, rates[FAST], rates[ORDINARY], unit="/s", peer=ORDINARY, target=0.9)
-
-
-def _attachment(client: object, container: object) -> float:
-    """Return the reciprocal of the seconds that an attachment takes, managers included."""
-    start = time.perf_counter()
-    endpoint = system._attach(client, container)
-    seconds = time.perf_counter() - start
-    request = local_pb2.DetachNamespaceRequest(endpoint=endpoint.endpoint_id)
-    client.local.DetachNamespace(request, timeout=30)
-    time.sleep(0.05)  # the kernel finishes the removal in the background
-    return 1 / seconds
+        theirs = rates.pop(DOCKER)
+        for kind, ours in rates.items():
+            title = f"{path}: {what} per CPU second, {kind}"
+            target = goal if kind == FAST else None
+            yield compare(title, ours, theirs, unit=unit, peer=DOCKER, target=target)

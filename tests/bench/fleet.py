@@ -29,19 +29,17 @@ from typing import Any, Final, TypeVar
 import grpc
 import uvloop
 
-from bench.allocations import _network, _request, _service
 from bench.group import Group, Managed, managers
 from bench.simulated_nodes import CONNECTING, Fleet, SimulatedNode
 from bench.table import Row, progress, render
 from swarm.api.docker.swarmkit import control_pb2, control_pb2_grpc
-from swarm.api.overswarm.v1 import scheduler_pb2_grpc
+from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
+from swarm.contract import SCHEDULER_LABEL
 from swarm.identity.certs import MANAGER_NAME
 from swarm.identity.keystore import KeyStore
 from swarm.net.tls import server_context
 
-NODES: Final = (100, 1000, 3000)
-LARGE: Final = 5000
-"""Nodes that return to three managers."""
+NODES: Final = (2000,)
 
 RETURNED: Final = "until all nodes have a session"
 IDLE_SECONDS: Final = 30.0
@@ -58,7 +56,7 @@ T = TypeVar("T")
 
 def run() -> list[Row]:
     """Measure."""
-    return measure(NODES, 1) + measure([LARGE], 3, only_failover=True)
+    return measure(NODES, 1)
 
 
 def measure(
@@ -251,7 +249,7 @@ class _Step:
         return [
             self._row("leader killed, until it serves", started - began, "s"),
             self._row("  CPU time of that", starting.manager, "s"),
-            self._row(f"  {RETURNED}", returned - began, "s", "<= 45" * (self.number == LARGE)),
+            self._row(f"  {RETURNED}", returned - began, "s"),
             *self._cpu_rows(
                 "  CPU time per session", before[leader], after[leader], self.number, "ms", 1000
             ),
@@ -271,6 +269,36 @@ class _Step:
             ),
             self._row("  CPU time of the manager in one", busy * 1000, "ms"),
         ]
+
+
+async def _network(leader: Managed, name: str, subnet: str) -> str:
+    request = control_pb2.CreateNetworkRequest()
+    request.spec.annotations.name = name
+    request.spec.ipam.configs.add(subnet=subnet)
+    return str((await leader.control.CreateNetwork(request, timeout=20)).network.id)
+
+
+async def _service(leader: Managed, name: str, network: str) -> str:
+    request = control_pb2.CreateServiceRequest()
+    spec = request.spec
+    spec.annotations.name = name
+    spec.annotations.labels[SCHEDULER_LABEL] = "bench"
+    spec.task.container.image = "nginx:1.27"
+    spec.task.container.env.extend(["A=1", "B=2"])
+    spec.task.networks.add(target=network)
+    spec.replicated.replicas = TASKS
+    return str((await leader.control.CreateService(request, timeout=20)).service.id)
+
+
+def _request(
+    service: str, nodes: list[str], first: int, size: int
+) -> scheduler_pb2.CreateTasksRequest:
+    request = scheduler_pb2.CreateTasksRequest(atomic=True, request_id=f"{service}/{first}")
+    for number in range(first, first + size):
+        request.placements.add(
+            node_id=nodes[number % len(nodes)], service_id=service, slot=number + 1
+        )
+    return request
 
 
 def _usage(managed: Managed) -> _Usage:

@@ -10,7 +10,7 @@ import shutil
 import socket
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -30,8 +30,6 @@ from swarm.identity.keystore import KeyStore
 from swarm.net.dialer import TlsDialer
 
 READY_SECONDS = 60.0
-PROGRAM = ("-m", "manager")
-"""Python's arguments that run a manager."""
 
 
 @dataclass(slots=True, eq=False)
@@ -40,7 +38,6 @@ class Managed:
 
     directory: Path
     address: str
-    program: Sequence[str] = PROGRAM
     process: asyncio.subprocess.Process | None = None
     channel: grpc.aio.Channel | None = None
     control: Any = None
@@ -57,7 +54,7 @@ class Managed:
             notify.bind(str(self.directory / "n"))
             with (self.directory / "log").open("ab") as log:
                 self.process = await asyncio.create_subprocess_exec(
-                    *(sys.executable, *self.program, "--log-level", "warning"),
+                    *(sys.executable, "-m", "manager", "--log-level", "warning"),
                     *("--state-dir", str(state), "--run-dir", str(run)),
                     env={**os.environ, "NOTIFY_SOCKET": str(self.directory / "n")},
                     stderr=log,
@@ -94,19 +91,17 @@ class Group:
 
     directory: Path
     managers: list[Managed] = field(default_factory=list)
-    log: str = ""
-    program: Sequence[str] = PROGRAM
 
     async def grow(self, count: int) -> None:
         """Have ``count`` managers in all."""
         while len(self.managers) < count:
             directory = self.directory / str(len(self.managers))
-            made = Managed(directory, f"127.0.0.1:{_free_port()}", self.program)
+            made = Managed(directory, f"127.0.0.1:{_free_port()}")
             if self.managers:
                 await self._admit(made)
                 await made.start(mode="join", join_addrs=[self.managers[0].address])
             else:
-                await made.start(log=self.log)
+                await made.start()
             self.managers.append(made)
 
     async def _admit(self, made: Managed) -> None:
@@ -167,12 +162,10 @@ class Group:
 
 
 @contextlib.asynccontextmanager
-async def managers(
-    count: int, *, log: str = "", program: Sequence[str] = PROGRAM
-) -> AsyncIterator[Group]:
-    """Run a swarm of so many managers while the block runs; ``log`` is as in ``swarm init``."""
+async def managers(count: int) -> AsyncIterator[Group]:
+    """Run a swarm of so many managers while the block runs."""
     directory = Path(tempfile.mkdtemp(prefix="ob"))
-    group = Group(directory, log=log, program=program)
+    group = Group(directory)
     try:
         await group.grow(count)
         await group.settled()

@@ -14,12 +14,16 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from bench.footprint import INTERVAL, SETTLE, cpu_seconds_of, memory_of
+from bench.footprint import cpu_seconds_of, memory_of
 from bench.polls import poll
 from bench.swarms import PEER, SLEEP, Swarm, two_swarms
 from bench.table import Row, progress
 from swarmctl.lab.processes import processes_of
 
+SETTLE: Final = 35.0
+"""Seconds until the data plane has checked new containers for the first time."""
+INTERVAL: Final = 120.0
+"""Seconds over which CPU time is measured. Idle Go programs collect garbage this often."""
 ROLES: Final = ("manager", "worker")
 TASKS: Final = {"manager": 3, "worker": 1}
 POLLS: Final = 100

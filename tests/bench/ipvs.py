@@ -40,7 +40,7 @@ from swarmctl.lab.engine import IMAGE, DockerEngine, missing_programs, start_eng
 from swarmctl.lab.processes import wait_until
 
 TIMEOUT = 1200
-ROUNDS = 15
+ROUNDS = 31
 TARGETS = (1.1, 1.1, 1.1)
 PORTS = {"near": 8000, "far": 8001}
 ROLES = {"near": "manager", "far": "worker"}
@@ -61,7 +61,7 @@ def run() -> Sequence[Row]:
 
 
 def run_emulated(
-    module: str, *, count_instructions: bool = True, cores: int = 1, **variables: str
+    module: str, *, count_instructions: bool = True, **variables: str
 ) -> Sequence[Row]:
     """Run a module in the emulated machine, and return the rows that it writes to its argument.
 
@@ -82,8 +82,7 @@ def run_emulated(
             share=Path(folder),
             environment=variables,
             timeout=TIMEOUT,
-            cores=cores,
-            slow_clock=cores == 1 and not count_instructions,
+            slow_clock=not count_instructions,
             count_instructions=count_instructions,
             say=sys.stderr.write,
         )

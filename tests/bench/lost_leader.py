@@ -3,7 +3,7 @@
 Both swarms have three managers. All packets to and from the leader's host are dropped, and
 ``docker config create`` is repeated on another manager until it succeeds. That is nothing but a
 write, whereas ``docker network create`` also waits for its node's session. The swarms are measured
-alternately.
+alternately. Election timeouts are random, so the result is two ranges and no ratio.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from typing import Final
 
 from support.docker.mixed import engine_lab, engines_in
 
-from bench.rounds import alternate, compare_times
-from bench.table import Row, SkippedError, progress
+from bench.rounds import alternate
+from bench.table import Row, SkippedError, of_times, progress
 from swarm.contract import DOCKER_SOCKET
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import missing_programs
 from swarmctl.lab.faults import Partition
 from swarmctl.lab.processes import wait_until
 
-ROUNDS: Final = 6
+ROUNDS: Final = 9
 ATTEMPT_SECONDS: Final = 1.0
 """After this time, a command that still waits for the old leader is given up."""
 OURS: Final = ("m1", "m2", "m3")
@@ -49,8 +49,11 @@ def run() -> Sequence[Row]:
             ours = {host: lab.state.run_dir(host) / DOCKER_SOCKET for host in OURS}
             theirs = {host: engine.socket for host, engine in engines.items()}
             measures = {OURS: partial(_outage, lab, ours), THEIRS: partial(_outage, lab, theirs)}
-            times = alternate(measures, ROUNDS)
-    return [compare_times("until the next write", times[OURS], times[THEIRS], peer="Docker Swarm")]
+            times = alternate(measures, ROUNDS, patience=0)
+    return [
+        of_times("Overswarm: until the next write", times[OURS]),
+        of_times("Docker Swarm: until the next write", times[THEIRS]),
+    ]
 
 
 def _outage(lab: Lab, sockets: Mapping[str, Path]) -> float:

@@ -1,82 +1,90 @@
 """The CPU time of one host with 50 small projects, beside a Docker swarm.
 
 A project has a network and three services, one of which is also on a shared network. Each round
-deploys all projects, runs containers beside them, rests, and removes them. The time is that of the
-daemons and the engine, without the containers' shims. ``SWARM_BENCH_PROJECTS`` sets another number,
-and ``SWARM_BENCH_IDLE=0`` leaves out the idle minute.
+deploys all projects and removes them. After one more deployment, containers run beside the
+projects, and then both swarms rest. The time is that of the daemons and the engine, without the
+containers' shims. ``SWARM_BENCH_PROJECTS`` sets another number.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 from bench.footprint import cpu_seconds_of
-from bench.rounds import MIN_ROUNDS, compare, limited
+from bench.rounds import MIN_ROUNDS, alternate, compare, limited
 from bench.swarms import NETWORK, PEER, Client, Swarm, two_swarms
 from bench.table import Row, progress
 from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import wait_until
 
 PROJECTS: Final = int(os.environ.get("SWARM_BENCH_PROJECTS", "50"))
-RESTS: Final = os.environ.get("SWARM_BENCH_IDLE") != "0"
-RUNS: Final = 5
+DEPLOY_PATIENCE: Final = 900.0
+"""Seconds after which no further round of deployments begins."""
+RUN_ROUNDS: Final = 20
 SETTLE: Final = 30.0
-"""Seconds before the idle minute, in which each new network gets its first periodic check."""
+"""Seconds before the idle minutes, in which each new network gets its first periodic check."""
 
-DEPLOY: Final = f"deploying {PROJECTS} projects"
-DURATION: Final = "the duration of that"
-RUN: Final = f"{RUNS} times 'docker run' beside them"
-IDLE: Final = "an idle minute"
-TARGETS: Final = {DEPLOY: 1 / 1.25, DURATION: 1 / 1.1, RUN: 1 / 1.2, IDLE: 1 / 1.2}
+
+class Cost(NamedTuple):
+    """The CPU time and the duration of some work, in seconds."""
+
+    cpu: float
+    duration: float
 
 
 def run() -> Sequence[Row]:
     with two_swarms("proj", workers=0) as swarms:
-        orders = itertools.islice(itertools.cycle((swarms, swarms[::-1])), limited(MIN_ROUNDS))
-        rounds = [_round(order) for order in orders]
-    rows = []
-    for step, target in TARGETS.items():
-        if step == IDLE and not RESTS:
-            continue
-        ours, theirs = ([costs[step, swarm] for costs in rounds] for swarm in swarms)
-        rows.append(compare(step, ours, theirs, unit="s", peer=PEER, target=target))
-    return rows
-
-
-def _round(swarms: Sequence[Swarm]) -> dict[tuple[str, Swarm], float]:
-    """Return the seconds of each row. The swarms work in turn, and rest at the same time."""
-    costs: dict[tuple[str, Swarm], float] = {}
-
-    @contextlib.contextmanager
-    def measured(step: str, swarm: Swarm) -> Iterator[None]:
-        before = _cpu_seconds(swarm)
-        began = time.monotonic()
-        yield
-        seconds = time.monotonic() - began
-        if step == DEPLOY:
-            costs[DURATION, swarm] = seconds
-        used = {pid: now - before.get(pid, 0) for pid, now in _cpu_seconds(swarm).items()}
-        costs[step, swarm] = sum(used.values())
-        host = swarm.engines[0].host
-        progress(f"{host}: {step}: {costs[step, swarm]:.2f} s of CPU time in {seconds:.2f} s")
-
-    for step, work in ((DEPLOY, deploy), (RUN, _run_containers)):
-        for swarm in swarms:
-            with measured(step, swarm):
-                work(swarm)
-    if RESTS:
+        rounds = {swarm: partial(_deploy_and_remove, swarm) for swarm in swarms}
+        deployments = alternate(rounds, MIN_ROUNDS, patience=DEPLOY_PATIENCE).values()
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(deploy, swarms))
         time.sleep(SETTLE)
-        with measured(IDLE, swarms[0]), measured(IDLE, swarms[1]):
-            time.sleep(60)
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(remove, swarms))
-    return costs
+        minutes = [_idle_minute(swarms) for _ in range(limited(MIN_ROUNDS))]
+        rounds = {swarm: partial(_cost, swarm, _run_container) for swarm in swarms}
+        runs = alternate(rounds, RUN_ROUNDS).values()
+    deploy_cpu, deploy_duration = zip(
+        *(zip(*costs, strict=True) for costs in deployments), strict=True
+    )
+    run_cpu = [[cost.cpu for cost in costs] for costs in runs]
+    row = partial(compare, unit="s", peer=PEER)
+    return [
+        row(f"deploying {PROJECTS} projects", *deploy_cpu, target=1 / 1.25),
+        row("the duration of that", *deploy_duration, target=1 / 1.1),
+        row("'docker run' beside them", *run_cpu, target=1 / 1.2),
+        row("an idle minute", *zip(*minutes, strict=True), target=1 / 1.2),
+    ]
+
+
+def _deploy_and_remove(swarm: Swarm) -> Cost:
+    cost = _cost(swarm, deploy)
+    progress(f"{swarm.engines[0].host}: {cost.cpu:.1f} s of CPU time in {cost.duration:.1f} s")
+    remove(swarm)
+    return cost
+
+
+def _cost(swarm: Swarm, work: Callable[[Swarm], None]) -> Cost:
+    before = _cpu_seconds(swarm)
+    began = time.monotonic()
+    work(swarm)
+    duration = time.monotonic() - began
+    return Cost(_used_since(swarm, before), duration)
+
+
+def _idle_minute(swarms: Sequence[Swarm]) -> list[float]:
+    """Return the CPU time of each swarm in the same minute."""
+    before = {swarm: _cpu_seconds(swarm) for swarm in swarms}
+    time.sleep(60)
+    return [_used_since(swarm, before[swarm]) for swarm in swarms]
+
+
+def _used_since(swarm: Swarm, before: Mapping[int, float]) -> float:
+    return sum(now - before.get(pid, 0) for pid, now in _cpu_seconds(swarm).items())
 
 
 def _cpu_seconds(swarm: Swarm) -> dict[int, float]:
@@ -103,9 +111,8 @@ def deploy(swarm: Swarm) -> None:
     )
 
 
-def _run_containers(swarm: Swarm) -> None:
-    for _ in range(RUNS):
-        swarm.manager.docker("run", "--rm", f"--network={NETWORK}", IMAGE, "wget", "http://web0/")
+def _run_container(swarm: Swarm) -> None:
+    swarm.manager.docker("run", "--rm", f"--network={NETWORK}", IMAGE, "wget", "http://web0/")
 
 
 def remove(swarm: Swarm) -> None:

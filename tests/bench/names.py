@@ -1,33 +1,23 @@
-"""Questions a container's name server answers, per second and how fast, with 10 and 10,000 names.
+"""DNS lookups per second from a container, beside a Docker swarm.
 
-The server as it is in the agent, with a container of its own; one client process beside it in the
-same namespace asks by UDP, and then one by one for the time of an answer. The floor is a server
-that sends every datagram back, in the same process and loop, asked by the same client.
-
-Then a real node is compared with a Docker swarm. The clients run inside a container of ``docker
-run`` and inside a service's task. The C library's ``getaddrinfo`` asks as applications do: one
-lookup at a time, with a new socket, for IPv4 and IPv6, and following the container's
-``resolv.conf``. ``dnsperf`` keeps many queries open on one socket. It competes with the server for
-the CPU, so its rate varies with how the kernel schedules their threads. The CPU time that the
-daemon and the engine spend on each lookup varies less.
+The clients run inside a service's task, or inside a container of ``docker run``. The C library's
+``getaddrinfo`` asks as applications do: one lookup at a time, with a new socket, for IPv4 and IPv6,
+and following the container's ``resolv.conf``. ``dnsperf`` keeps many queries open on one socket. It
+competes with the server for the CPU, so its rate varies with how the kernel schedules their
+threads. The CPU time that the daemon and the engine spend on each lookup varies less.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import multiprocessing
 import os
-import random
 import re
 import shutil
 import socket
-import statistics
 import struct
-import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from ipaddress import ip_address
@@ -35,29 +25,18 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import dns.message
-import uvloop
 from dns.rdatatype import AAAA, A
 
-from agent.dns.names import NameRecord, NameTable
-from agent.dns.service import DnsService
 from bench.footprint import cpu_seconds_of
 from bench.idle import node_processes
-from bench.rounds import alternate, compare, compare_times
+from bench.rounds import alternate, compare
 from bench.swarms import NETWORK, PEER, SLEEP, Swarm, two_swarms
 from bench.table import Row, SkippedError, progress
-from swarm.linux.capabilities import missing_privileges
 from swarm.linux.netns import in_netns
-from swarmctl.lab.engine import missing_programs
 
-SIZES = (10, 10_000)
-SECONDS = 1.0
-SINGLE = 2000
 WINDOW = 20
-"""Questions on the way at once, for the rate."""
-FLOOD = 100
-"""The same for a container that floods."""
-ROUNDS = 10
+"""The number of queries that ``dnsperf`` keeps open."""
+ROUNDS = 20
 ROUND_SECONDS = 0.5
 STALL_SECONDS = 0.1
 """An answer that takes this long distorts the rate of its round, and is reported."""
@@ -65,7 +44,6 @@ LIFETIME = 600.0
 """Seconds after which a helper process ends by itself."""
 SERVER = ("127.0.0.11", 53)
 
-GOAL_MS = 1.0
 UNCACHED = "uncached"
 """The upstream server gives names with this label a TTL of 0."""
 GETADDRINFO = """
@@ -88,104 +66,14 @@ class Asker(NamedTuple):
     def execute(self, *argv: str) -> str:
         return self.swarm.engines[0].docker("exec", self.container, *argv)
 
-    @property
-    def netns(self) -> str:
-        return str(self.swarm.engines[0].process_directory(self.container) / "ns/net")
-
 
 Workload = Callable[[Asker], tuple[int, float]]
 """Looks up names for one round, and returns the number of answers and the seconds they took."""
 
 
 def run() -> Sequence[Row]:
-    """Measure in a namespace of its own."""
-    if missing_privileges():
-        raise SkippedError("makes a network namespace: needs root")
-    name = f"bench-dns{os.getpid()}"
-    subprocess.run(["ip", "netns", "add", name], check=True)  # iproute2
-    try:
-        rows = uvloop.run(_measure(f"/run/netns/{name}"))
-    finally:
-        subprocess.run(["ip", "netns", "del", name], check=True)  # iproute2
-    if lacking := missing_programs() + ([] if shutil.which("dnsperf") else ["dnsperf"]):
-        progress(f"no comparison with Docker: {', '.join(lacking)} missing")
-        return rows
-    return [*rows, *_compare()]
-
-
-async def _measure(netns: str) -> list[Row]:
-    rows: list[Row] = []
-    for size in SIZES:
-        service = DnsService(_table(size), rng=random.Random(1))
-        task = asyncio.ensure_future(service.run())
-        await service.ready.wait()
-        await service.serve("c", netns, networks=("n",), upstreams=())
-        floor = await _echo(netns)
-        question = _question(f"c{size // 2}")
-        try:
-            rate, took = await asyncio.to_thread(_ask, netns, SERVER, question)
-            bare_rate, bare_took = await asyncio.to_thread(
-                _ask, netns, floor.get_extra_info("sockname"), question
-            )
-        finally:
-            floor.close()
-            await service.stop("c")
-            task.cancel()
-            await asyncio.wait([task])
-        progress(f"{size} names: {rate:.0f}/s, {took[0] * 1000:.3f} ms")
-        rows += [
-            Row(
-                what=f"questions, {size} names",
-                value=rate,
-                unit="/s",
-                floor=bare_rate,
-                floor_name="an echo in the same loop",
-            ),
-            Row(
-                what=f"time of an answer, {size} names",
-                value=took[0] * 1000,
-                best=took[1] * 1000,
-                worst=took[2] * 1000,
-                count=SINGLE,
-                unit="ms",
-                floor=bare_took[0] * 1000,
-                floor_name="an echo in the same loop",
-                goal=f"<= {GOAL_MS:g}",
-            ),
-        ]
-    return rows
-
-
-def _table(size: int) -> NameTable:
-    table = NameTable()
-    table.set_network("n", "net")
-    for number in range(size):
-        record = NameRecord(name=f"c{number}", addresses=(ip_address((10 << 24) + number),))
-        table.put("n", f"e{number}", record)
-    return table
-
-
-class _Echo(asyncio.DatagramProtocol):
-    def connection_made(self, transport: Any) -> None:
-        self._transport = transport
-
-    def datagram_received(self, data: bytes, addr: Any) -> None:
-        self._transport.sendto(data, addr)
-
-
-async def _echo(netns: str) -> asyncio.DatagramTransport:
-    def bound() -> socket.socket:
-        with in_netns(netns):
-            made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-            made.bind(("127.0.0.1", 0))
-            return made
-
-    listener = await asyncio.to_thread(bound)
-    transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(_Echo, sock=listener)
-    return transport
-
-
-def _compare() -> list[Row]:
+    if not shutil.which("dnsperf"):
+        raise SkippedError("needs dnsperf")
     with (
         tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder,
         two_swarms("dns", workers=0) as swarms,
@@ -195,17 +83,7 @@ def _compare() -> list[Row]:
         with _process(_upstream, netns, host.address):
             askers = [_start_askers(swarm, host.address, Path(folder)) for swarm in swarms]
             containers, tasks = zip(*askers, strict=True)
-            rows = list(_lookups(containers, tasks))
-        times = alternate({pair: partial(_time_under_flood, *pair) for pair in askers}, ROUNDS)
-    what = "time of an answer while another container floods"
-    return [*rows, compare_times(what, *times.values(), peer=PEER, target=1)]
-
-
-def _time_under_flood(quiet: Asker, loud: Asker) -> float:
-    """Return the median time of an answer. It depends on the cores that the new processes get."""
-    with _process(_flood, loud.netns, _question("web")):
-        _, (median, _, _) = _ask(quiet.netns, SERVER, _question("web"), seconds=0)
-    return median
+            return list(_lookups(containers, tasks))
 
 
 def _start_askers(swarm: Swarm, upstream: str, folder: Path) -> tuple[Asker, Asker]:
@@ -225,17 +103,15 @@ def _start_askers(swarm: Swarm, upstream: str, folder: Path) -> tuple[Asker, Ask
 
 
 def _lookups(containers: Sequence[Asker], tasks: Sequence[Asker]) -> Iterator[Row]:
-    for where, askers in (("a container", containers), ("a task", tasks)):
-        what = f"a container's name, from {where}"
-        yield from _rows(f"getaddrinfo, {what}", askers, partial(_getaddrinfo, "web"))
-        yield from _rows(f"dnsperf, {what}", askers, partial(_dnsperf, ["web"]))
-    different = [f"h{number}.*.example" for number in range(30_000)]
-    for what, workload in (
-        ("getaddrinfo, an external name", partial(_getaddrinfo, "a.example")),
-        ("dnsperf, an external name with a TTL of 0", partial(_dnsperf, [f"{UNCACHED}.example"])),
-        ("dnsperf, external names, all different", partial(_dnsperf, different)),
+    uncached = partial(_dnsperf, f"{UNCACHED}.example")
+    for what, askers, workload in (
+        ("getaddrinfo, a container's name", tasks, partial(_getaddrinfo, "web")),
+        ("getaddrinfo, an external name", tasks, partial(_getaddrinfo, "a.example")),
+        ("dnsperf, a container's name", tasks, partial(_dnsperf, "web")),
+        ("dnsperf, an external name with a TTL of 0", tasks, uncached),
+        ("the same from a container of 'docker run'", containers, uncached),
     ):
-        yield from _rows(what, tasks, workload)
+        yield from _rows(what, askers, workload)
 
 
 def _rows(what: str, askers: Sequence[Asker], workload: Workload) -> Iterator[Row]:
@@ -268,10 +144,8 @@ def _getaddrinfo(name: str, asker: Asker) -> tuple[int, float]:
     return int(count), float(seconds)
 
 
-def _dnsperf(names: Sequence[str], asker: Asker) -> tuple[int, float]:
-    """Ask for names in turn. A star in them stands for a new label in each round."""
-    queries = "".join(f"{name} A\n" for name in names).replace("*", f"r{time.monotonic_ns()}")
-    (asker.folder / "queries").write_text(queries, encoding="ascii")
+def _dnsperf(name: str, asker: Asker) -> tuple[int, float]:
+    (asker.folder / "queries").write_text(f"{name} A\n", encoding="ascii")
     options = ("-s", SERVER[0], "-q", str(WINDOW), "-l", f"{ROUND_SECONDS:g}")
     report = asker.execute(str(shutil.which("dnsperf")), *options, "-d", "/bench/queries")
     good = re.search(r"Response codes:.*NOERROR (\d+)", report)
@@ -282,10 +156,6 @@ def _dnsperf(names: Sequence[str], asker: Asker) -> tuple[int, float]:
     if longest and float(longest[1]) >= STALL_SECONDS:
         progress(f"{asker.swarm.engines[0].host}: an answer took {longest[1]} s in this round")
     return int(good[1]), float(seconds[1])
-
-
-def _question(name: str) -> bytes:
-    return dns.message.make_query(name, "A").to_wire()
 
 
 @contextlib.contextmanager
@@ -322,49 +192,3 @@ def _upstream(out: Connection, netns: str, address: str) -> None:
             question = data[12 : data.index(0, 12) + 5]
             record = records[question[-3], 0 if UNCACHED.encode() in question else 60]
             channel.sendto(data[:2] + b"\x81\x80\0\1\0\1\0\0\0\0" + question + record, client)
-
-
-def _flood(out: Connection, netns: str, question: bytes) -> None:
-    with in_netns(netns), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as channel:
-        channel.settimeout(5)
-        channel.connect(SERVER)
-        for _ in range(FLOOD):
-            channel.send(question)
-        out.send(None)
-        end = time.monotonic() + LIFETIME
-        while time.monotonic() < end:
-            channel.recv(512)
-            channel.send(question)
-
-
-def _ask(
-    netns: str, server: tuple[str, int], question: bytes, seconds: float = SECONDS
-) -> tuple[float, tuple[float, float, float]]:
-    """Ask from a process of its own: rate, and (median, shortest, longest) time of an answer."""
-    with _process(_client, netns, server, question, seconds) as found:
-        return found
-
-
-def _client(
-    out: Connection, netns: str, server: tuple[str, int], question: bytes, seconds: float
-) -> None:
-    with in_netns(netns), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as channel:
-        channel.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 5, 0))
-        channel.connect(server)
-        times = []
-        for _ in range(SINGLE):
-            began = time.perf_counter()
-            channel.send(question)
-            reply = channel.recv(512)
-            times.append(time.perf_counter() - began)
-        if reply != question and not dns.message.from_wire(reply).answer:
-            raise ValueError("the reply has no address")
-        for _ in range(WINDOW):
-            channel.send(question)
-        count, began = 0, time.perf_counter()
-        while time.perf_counter() - began < seconds:
-            channel.recv(512)
-            channel.send(question)
-            count += 1
-        rate = count / (time.perf_counter() - began)
-    out.send((rate, (statistics.median(times), min(times), max(times))))

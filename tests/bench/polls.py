@@ -1,4 +1,4 @@
-"""CPU time of a proxy's poll of the Docker API, and of an idle manager, beside a Docker swarm.
+"""CPU time of a proxy's poll of the Docker API, beside a Docker swarm.
 
 A poll makes Traefik's requests, on one connection: the version, the networks, the services, each
 service's tasks, and each task's node. The daemons and engines of all hosts count, but not the
@@ -31,10 +31,6 @@ from swarmctl.lab.processes import processes_of, wait_until
 FEW, MANY, MOST = 5, 50, 500
 """The numbers of services."""
 ROUNDS: Final = 21
-SETTLE: Final = 35.0
-"""Seconds until the data plane has checked new containers for the first time."""
-INTERVAL: Final = 120.0
-"""Seconds for which idle managers are measured. Idle Go programs collect garbage this often."""
 REPLACEMENT_SECONDS: Final = 1.0
 
 
@@ -47,7 +43,6 @@ def _rows(swarms: Sequence[Swarm]) -> Iterator[Row]:
     clients = {swarm: swarm.manager for swarm in swarms}
     for first, count in itertools.pairwise((0, FEW, MANY)):
         add_services(swarms, range(first, count))
-        yield _idle(f"an idle manager with {count} services, of a core", swarms)
         yield compare_polls(f"a poll of {count} services", clients, target=1)
         yield _while_replacing(swarms, count)
     yield _service_ps(swarms)
@@ -147,19 +142,6 @@ def _service_ps(swarms: Sequence[Swarm]) -> Row:
 
     times = alternate({swarm: partial(timed, swarm) for swarm in swarms}, 3 * ROUNDS)
     return compare_times("docker service ps, duration", *times.values(), peer=PEER, target=1)
-
-
-def _idle(what: str, swarms: Sequence[Swarm]) -> Row:
-    progress(what)
-    time.sleep(SETTLE)
-    daemons = [_daemons(swarm) for swarm in swarms]
-    before = [_cpu_seconds(pids) for pids in daemons]
-    time.sleep(INTERVAL)
-    ours, theirs = (
-        100 * (_cpu_seconds(pids) - used) / INTERVAL
-        for pids, used in zip(daemons, before, strict=True)
-    )
-    return Row(what=what, value=ours, unit="%", floor=theirs, floor_name=PEER)
 
 
 def _daemons(swarm: Swarm) -> list[int]:

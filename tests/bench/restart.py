@@ -1,4 +1,4 @@
-"""How soon a restarted daemon works again: with one container, 50 projects and 1,500 containers.
+"""How soon a restarted daemon works again, with one container and with 50 projects.
 
 The host is the swarm's only manager. A restart lasts from the stop signal until a ``docker run``
 has fetched a page from a service, without the time that the lab takes to launch the next daemon.
@@ -7,21 +7,19 @@ The engine itself slows down as its host fills, so that command is also timed wi
 For a moved endpoint, the agent is killed instead, because the move needs its manager. Meanwhile,
 a container moves with its address from one worker to another.
 
-``SWARM_BENCH_PROJECTS`` and ``SWARM_BENCH_TASKS`` set other sizes, and 0 leaves a size out.
-1,500 containers need about 12 GiB of memory.
+:mod:`bench.dense_host` measures the same on a full host.
 """
 
 from __future__ import annotations
 
 import os
 import signal
-import statistics
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from agent.networks.takeover import LULL
-from bench import dense_host, many_projects
+from bench import many_projects
 from bench.footprint import own_cpu_seconds
 from bench.rounds import limited
 from bench.swarms import NETWORK, SLEEP, Client, Swarm, our_swarm
@@ -30,6 +28,7 @@ from swarmctl.lab.engine import IMAGE
 from swarmctl.lab.processes import is_running, wait_until
 
 ROUNDS: Final = 5
+SERVER: Final = (IMAGE, "httpd", "-f", "-h", "/www")
 HOST: Final = "m1"
 SUBNET: Final = "10.200.0.0/20"
 MOVING_ADDRESS: Final = "10.200.15.200"
@@ -48,45 +47,18 @@ class _Restart(NamedTuple):
 
 
 def run() -> Sequence[Row]:
-    rows = []
-    smallest = None
     with our_swarm("restart", workers=2, subnet=SUBNET) as swarm:
-        for size, goal in _fill(swarm):
-            totals, measured = _measure(swarm, size)
-            rows += measured
-            if smallest is None:
-                smallest = statistics.median(totals)
-            else:
-                rows.append(_ratio(size, [total / smallest for total in totals], goal))
-    return rows
-
-
-def _fill(swarm: Swarm) -> Iterator[tuple[str, str]]:
-    """Bring the host to each size in turn, and yield the size's name and goal."""
-    for worker in swarm.engines[1:]:
-        swarm.manager.docker("node", "update", "--availability=pause", worker.host)
-    _create_web(swarm)
-    yield "1 container", ""
-    if many_projects.PROJECTS:
+        for worker in swarm.engines[1:]:
+            swarm.manager.docker("node", "update", "--availability=pause", worker.host)
+        swarm.create_service("web", "--endpoint-mode=vip", *SERVER)
+        swarm.await_tasks("web", 1)
+        rows = measure(swarm, "1 container")
         many_projects.deploy(swarm)
-        yield f"{many_projects.PROJECTS} projects", "<= 1.3"
-    if tasks := dense_host.TASKS:
-        if many_projects.PROJECTS:
-            many_projects.remove(swarm)
-            _create_web(swarm)
-        progress(f"starting {tasks} containers")
-        if (running := dense_host.scale(swarm, tasks)) < tasks:
-            raise RuntimeError(f"only {running} of {tasks} tasks run")
-        yield f"{tasks} containers", "<= 2"
+        return rows + measure(swarm, f"{many_projects.PROJECTS} projects")
 
 
-def _create_web(swarm: Swarm) -> None:
-    swarm.create_service("web", "--endpoint-mode=vip", *dense_host.SERVER)
-    wait_until(lambda: swarm.running_tasks()["web"] == 1, seconds=120, what="web does not run")
-
-
-def _measure(swarm: Swarm, size: str) -> tuple[Sequence[float], list[Row]]:
-    """Return the durations of the restarts at the host's current size, and all of its rows."""
+def measure(swarm: Swarm, size: str) -> list[Row]:
+    """Restart the manager's daemon. The swarm has two workers, and its manager runs ``web``."""
     containers = _containers(swarm)
     _await_idle(swarm)
     plain, restarts = [], []
@@ -104,25 +76,13 @@ def _measure(swarm: Swarm, size: str) -> tuple[Sequence[float], list[Row]]:
     if ended := containers - _containers(swarm):
         raise RuntimeError(f"the restarts have ended {len(ended)} tasks")
     totals, stops, cpu = zip(*restarts, strict=True)
-    return totals, [
+    return [
         of_times(f"{size}: from the stop signal to a successful 'docker run'", totals),
         of_times(f"{size}: of that, the stop", stops),
         of_times(f"{size}: 'docker run' without a restart", plain),
         of_times(f"{size}: the new agent's CPU time until it is idle", cpu),
         of_times(f"{size}: from the start until a moved endpoint answers", [moved]),
     ]
-
-
-def _ratio(size: str, ratios: Sequence[float], goal: str) -> Row:
-    return Row(
-        what=f"{size}: the restart, divided by that with 1 container",
-        value=statistics.median(ratios),
-        best=min(ratios),
-        worst=max(ratios),
-        count=len(ratios),
-        unit="x",
-        goal=goal,
-    )
 
 
 def _restart(swarm: Swarm) -> _Restart:

@@ -2,7 +2,8 @@
 
 A machine's speed drifts, so each result is divided by the peer's result of the same round. The
 reported ratio is the median of these quotients. Its confidence interval is that of the sign test,
-which assumes no particular distribution and is not moved by a few disturbed rounds.
+which assumes no particular distribution and is not moved by a few disturbed rounds. Rounds are
+added until that interval is narrow.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import math
 import os
 import statistics
+import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
@@ -19,11 +21,15 @@ CONFIDENCE = 0.95
 MIN_ROUNDS = 6
 """The smallest sample whose range contains the true median with that confidence."""
 
+MAX_ROUNDS = 400
+PATIENCE = 300.0
+"""Seconds after which a comparison adds no further rounds, however wide its interval is."""
+
 LIMIT_VARIABLE = "SWARM_BENCH_ROUNDS"
 """The environment variable that limits the rounds of all comparisons."""
 
 Name = TypeVar("Name")
-Result = TypeVar("Result")
+Result = TypeVar("Result", bound=float | tuple[float, ...])
 
 
 def limited(rounds: int) -> int:
@@ -32,16 +38,41 @@ def limited(rounds: int) -> int:
 
 
 def alternate(
-    measures: Mapping[Name, Callable[[], Result]], rounds: int
+    measures: Mapping[Name, Callable[[], Result]], rounds: int, *, patience: float = PATIENCE
 ) -> dict[Name, list[Result]]:
-    """Call each function once per round, reversing their order after every round."""
+    """Call each function once per round, reversing their order after every round.
+
+    After ``rounds``, this continues until each ratio to the last function has a narrow interval.
+    If the functions return tuples, their first values decide.
+    """
     results: dict[Name, list[Result]] = {name: [] for name in measures}
     order = list(measures)
-    for _ in range(limited(rounds)):
+    deadline = time.monotonic() + patience
+    for done in range(limited(MAX_ROUNDS)):
+        if done >= rounds and (time.monotonic() >= deadline or _are_narrow(*results.values())):
+            break
         for name in order:
             results[name].append(measures[name]())
         order.reverse()
     return results
+
+
+def _are_narrow(*series: Sequence[Result]) -> bool:
+    *others, peer = ([_first(result) for result in results] for results in series)
+    ratios = [_paired_ratio(other, peer, unit="") for other in others]
+    return all(ratio and ratio.is_narrow for ratio in ratios)
+
+
+def _first(result: float | tuple[float, ...]) -> float:
+    return result[0] if isinstance(result, tuple) else result
+
+
+def _paired_ratio(ours: Sequence[float], theirs: Sequence[float], unit: str) -> Ratio | None:
+    """Return the median of the rounds' ratios, or None if they are too few for an interval."""
+    ratios = [advantage(own, other, unit) for own, other in zip(ours, theirs, strict=True)]
+    if len(ratios) < MIN_ROUNDS:
+        return None
+    return Ratio(statistics.median(ratios), *median_interval(ratios))
 
 
 def median_interval(sample: Sequence[float]) -> tuple[float, float]:
@@ -73,10 +104,6 @@ def compare(
 
     With fewer than :data:`MIN_ROUNDS` rounds, the row only has the ratio of the two medians.
     """
-    ratios = [advantage(own, other, unit) for own, other in zip(ours, theirs, strict=True)]
-    paired = None
-    if len(ratios) >= MIN_ROUNDS:
-        paired = Ratio(statistics.median(ratios), *median_interval(ratios))
     best_first = sorted(ours, reverse=is_rate(unit))
     return Row(
         what=what,
@@ -87,7 +114,7 @@ def compare(
         count=len(ours),
         floor=statistics.median(theirs),
         floor_name=peer,
-        paired=paired,
+        paired=_paired_ratio(ours, theirs, unit),
         goal=goal,
         target=target,
     )

@@ -109,6 +109,11 @@ def _require_docker() -> None:
         raise SkippedError(f"no Docker engine: {', '.join(lacking)} missing")
 
 
+def _create_network(manager: Client, subnet: str) -> None:
+    options = [f"--subnet={subnet}"] if subnet else []
+    manager.docker("network", "create", "-d", "overlay", "--attachable", *options, NETWORK)
+
+
 @contextmanager
 def our_swarm(purpose: str, *, workers: int, subnet: str) -> Iterator[Swarm]:
     """Provide only our swarm, with one manager. ``subnet`` is that of its network."""
@@ -118,14 +123,14 @@ def our_swarm(purpose: str, *, workers: int, subnet: str) -> Iterator[Swarm]:
     with docker_lab(purpose, *names) as hosts:
         hosts.lab.form(names)
         manager = Client(hosts.lab.state.run_dir("m1") / DOCKER_SOCKET)
-        manager.docker(
-            "network", "create", "-d", "overlay", "--attachable", f"--subnet={subnet}", NETWORK
-        )
+        _create_network(manager, subnet)
         yield Swarm(hosts.lab, manager, [*hosts.engines.values()])
 
 
 @contextmanager
-def two_swarms(purpose: str, *, workers: int, managers: int = 1) -> Iterator[tuple[Swarm, Swarm]]:
+def two_swarms(
+    purpose: str, *, workers: int, managers: int = 1, subnet: str = ""
+) -> Iterator[tuple[Swarm, Swarm]]:
     """Provide our swarm and Docker's. The managers are the first hosts of each."""
     _require_docker()
     progress("setting up both swarms")
@@ -150,5 +155,5 @@ def two_swarms(purpose: str, *, workers: int, managers: int = 1) -> Iterator[tup
         )
         theirs = Swarm(lab, Client(first.socket), [first, *others])
         for swarm in (ours, theirs):
-            swarm.manager.docker("network", "create", "-d", "overlay", "--attachable", NETWORK)
+            _create_network(swarm.manager, subnet)
         yield ours, theirs

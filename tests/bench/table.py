@@ -17,6 +17,9 @@ WIDTH = 180
 
 LEGEND = "A ratio above 1 is better than the floor. Its 95% confidence interval is in parentheses."
 
+NARROW = 1.1
+"""The largest quotient of a confidence interval's ends that still counts as a result."""
+
 _JUDGED = re.compile(r"(<=|>=) ([\d.,]+)")
 
 
@@ -43,15 +46,20 @@ class Ratio:
     high: float
 
     @property
+    def is_narrow(self) -> bool:
+        return self.high <= NARROW * self.low
+
+    @property
     def verdict(self) -> str:
         if self.low > 1:
             return "better"
         if self.high < 1:
             return "worse"
-        return "level"
+        return "level" if self.is_narrow else "undecided"
 
     def __str__(self) -> str:
-        return f"{self.median:.2f} ({self.low:.2f} to {self.high:.2f}) {self.verdict}"
+        text = f"{self.median:.2f} ({self.low:.2f} to {self.high:.2f}) {self.verdict}"
+        return text if self.is_narrow else f"{text}, TOO WIDE"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,20 +140,6 @@ def of_times(
         count=len(seconds),
         unit="ms",
         floor=None if floor is None else floor * 1000,
-        **more,
-    )
-
-
-def of_rates(what: str, rates: Sequence[float], *, floor: float | None = None, **more: str) -> Row:
-    """Return the row of several rates, per second: median, highest, lowest."""
-    return Row(
-        what=what,
-        value=statistics.median(rates),
-        best=max(rates) if len(rates) > 1 else None,
-        worst=min(rates) if len(rates) > 1 else None,
-        count=len(rates),
-        unit="/s",
-        floor=floor,
         **more,
     )
 

@@ -11,8 +11,15 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from bench.rounds import LIMIT_VARIABLE, alternate, compare, compare_times, median_interval
-from bench.table import Row, of_rates, of_times, render, render_ranges
+from bench.rounds import (
+    LIMIT_VARIABLE,
+    MAX_ROUNDS,
+    alternate,
+    compare,
+    compare_times,
+    median_interval,
+)
+from bench.table import Ratio, Row, of_times, render, render_ranges
 
 ROOT = Path(__file__).parents[2]
 
@@ -36,13 +43,13 @@ def test_a_goal_that_begins_with_a_bound_is_judged(
 
 def test_a_ratio_says_how_many_times_better_than_the_floor() -> None:
     assert of_times("x", [0.002, 0.004, 0.003], floor=0.001).ratio == pytest.approx(1 / 3)
-    assert of_rates("x", [100, 400, 200], floor=800).ratio == pytest.approx(1 / 4)
+    assert Row(what="x", value=200, unit="/s", floor=800).ratio == pytest.approx(1 / 4)
     assert Row(what="x", value=1, unit="ms").ratio is None
 
 
 def test_rounds_alternate_in_order():
     clock = itertools.count().__next__
-    assert alternate({"a": clock, "b": clock}, 3) == {"a": [0, 3, 4], "b": [1, 2, 5]}
+    assert alternate({"a": clock, "b": clock}, 3, patience=0) == {"a": [0, 3, 4], "b": [1, 2, 5]}
 
 
 @pytest.mark.parametrize(
@@ -55,6 +62,36 @@ def test_the_interval_is_that_of_the_sign_test(count, ranks):
 def test_too_few_rounds_are_refused():
     with pytest.raises(ValueError, match="at least 6 rounds, not 5"):
         median_interval([1] * 5)
+
+
+@pytest.mark.parametrize("wrap", [float, lambda value: (value, 1)])
+def test_rounds_are_added_until_the_interval_is_narrow(wrap):
+    ours = itertools.chain([1.0, 2.0], itertools.repeat(1.5))
+    results = alternate({"ours": lambda: wrap(next(ours)), "peer": lambda: wrap(3.0)}, 6)
+    # From nine rounds on, the interval leaves out the lowest and the highest ratio.
+    assert len(results["ours"]) == len(results["peer"]) == 9
+
+
+@pytest.mark.parametrize(("patience", "rounds"), [(0, 6), (3600, MAX_ROUNDS)])
+def test_a_comparison_that_stays_wide_ends(patience, rounds):
+    measures = {"ours": itertools.cycle([1, 2]).__next__, "peer": lambda: 1}
+    assert len(alternate(measures, 6, patience=patience)["ours"]) == rounds
+
+
+def test_only_a_narrow_interval_around_1_is_level():
+    assert str(Ratio(1.0, 0.96, 1.05)) == "1.00 (0.96 to 1.05) level"
+    assert str(Ratio(1.02, 0.94, 1.48)) == "1.02 (0.94 to 1.48) undecided, TOO WIDE"
+
+
+@pytest.mark.parametrize(("ci", "status"), [("", 0), ("true", 1)])
+def test_a_skipped_benchmark_fails_only_in_the_release_check(ci, status, tmp_path):
+    command = [sys.executable, "-m", "tests.bench", "bridged"]
+    without_docker = {"PATH": str(tmp_path), "CI": ci}
+    result = subprocess.run(
+        command, cwd=ROOT, env=without_docker, capture_output=True, text=True, check=False
+    )
+    assert "bridged: skipped: needs" in result.stderr
+    assert result.returncode == status
 
 
 def test_a_limit_only_lowers_the_number_of_rounds(monkeypatch):
@@ -97,16 +134,14 @@ def test_a_ratio_is_judged_by_its_interval(target, verdict, capsys):
     row = compare("x", [9, 12, 12, 12, 12, 13], [10] * 6, unit="/s", peer="Docker", target=target)
     render("title", [Row.from_dict(json.loads(json.dumps(asdict(row))))])
     table = capsys.readouterr().out
-    assert "1.20 (0.90 to 1.30) level" in table
+    assert "1.20 (0.90 to 1.30) undecided, TOO WIDE" in table
     assert verdict in table
 
 
 def test_best_and_worst_are_what_they_are_called() -> None:
     times = of_times("x", [0.002, 0.004, 0.003])
     assert (times.best, times.value, times.worst, times.count) == (2, 3, 4, 3)
-    rates = of_rates("x", [100, 400, 200])
-    assert (rates.best, rates.value, rates.worst, rates.count) == (400, 200, 100, 3)
-    assert json.loads(json.dumps(rates.plain))["ratio"] is None
+    assert json.loads(json.dumps(times.plain))["ratio"] is None
 
 
 def test_every_benchmark_is_listed_with_its_title() -> None:

@@ -196,7 +196,7 @@ class TableStore:
         )
 
     # Gossip brings each event a dozen times, and every bulk sync brings all of them. Recognizing
-    # their bytes takes 2 ms per 1000 events, parsing them 15 ms (tests/bench/gossip_cost.py).
+    # their bytes is several times cheaper than parsing them.
 
     def knows(self, event: bytes) -> bool:
         """Return whether an encoded event duplicates a visible entry of another node."""
