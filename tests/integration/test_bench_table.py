@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import itertools
 import json
+import shutil
 import subprocess
 import sys
 from dataclasses import asdict
@@ -86,6 +87,7 @@ def test_only_a_narrow_interval_around_1_is_level():
 @pytest.mark.parametrize(("ci", "status"), [("", 0), ("true", 1)])
 def test_a_skipped_benchmark_fails_only_in_the_release_check(ci, status, tmp_path):
     command = [sys.executable, "-m", "tests.bench", "bridged"]
+    (tmp_path / "ldd").symlink_to(shutil.which("ldd"))
     without_docker = {"PATH": str(tmp_path), "CI": ci}
     result = subprocess.run(
         command, cwd=ROOT, env=without_docker, capture_output=True, text=True, check=False
