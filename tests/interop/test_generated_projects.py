@@ -18,7 +18,8 @@ pytestmark = [
     pytest.mark.timeout(1800),
 ]
 
-SEEDS = range(200)
+SEEDS = range(50)
+"""``make projects`` tries more."""
 BLOCK = 25
 AT_ONCE = 4
 

@@ -29,7 +29,9 @@ pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
 
 CI_SEED = 1
 """A swarm of one host that has most habits."""
-SEEDS = [pytest.param(seed, marks=[pytest.mark.release] * (seed != CI_SEED)) for seed in range(30)]
+RELEASE_SEEDS = (0, 4, 8, 10, 11, 14, 15, 18, 25, 27)
+"""With ``CI_SEED``, these make every choice that the first 30 seeds make."""
+SEEDS = [CI_SEED, *(pytest.param(seed, marks=pytest.mark.release) for seed in RELEASE_SEEDS)]
 CONTROL_SEEDS = (14, 29)
 """These have all habits between them."""
 

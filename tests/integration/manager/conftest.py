@@ -425,14 +425,34 @@ class Swarm:
 
 
 ABOUT_THE_LOG = frozenset({"test_lock", "test_repeated_create", "test_restore", "test_watch"})
-"""The files that CI runs with both kinds of log. The others use etcd only before a release."""
+"""The files that CI runs with both kinds of log."""
+
+ABOVE_THE_STORE = frozenset(
+    {
+        *("test_attachable_networks", "test_audit", "test_deploy", "test_diagnostics"),
+        *("test_exec", "test_logs", "test_network_subnets", "test_one_off", "test_remote_api"),
+        *("test_service_cli", "test_services"),
+    }
+)
+"""The files that never use etcd, because their subject does not depend on the kind of log.
+
+All remaining files use it only before a release.
+"""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    items[:] = [item for item in items if not (_uses_etcd(item) and _is_in(item, ABOVE_THE_STORE))]
     for item in items:
-        parameters = item.callspec.params if hasattr(item, "callspec") else {}
-        if parameters.get("log_settings") == "etcd" and item.path.stem not in ABOUT_THE_LOG:
+        if _uses_etcd(item) and not _is_in(item, ABOUT_THE_LOG):
             item.add_marker(pytest.mark.release)
+
+
+def _uses_etcd(item: pytest.Item) -> bool:
+    return hasattr(item, "callspec") and item.callspec.params.get("log_settings") == "etcd"
+
+
+def _is_in(item: pytest.Item, files: frozenset[str]) -> bool:
+    return item.path.stem in files
 
 
 @pytest.fixture(scope="session")
@@ -444,7 +464,7 @@ def etcd() -> Iterator[Etcd]:
 
 @pytest.fixture(params=["raft", pytest.param("etcd", marks=pytest.mark.long)])
 def log_settings(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """What ``manager.json`` says about the log; every test of a manager runs with both kinds."""
+    """What ``manager.json`` says about the log: nothing for Raft, or the address of etcd."""
     monkeypatch.setattr("manager.etcd.group.LEASE_SECONDS", TEST_LEASE_SECONDS)
     return {} if request.param == "raft" else {"log": request.getfixturevalue("etcd").url}
 
