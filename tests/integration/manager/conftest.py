@@ -440,19 +440,18 @@ All remaining files use it only before a release.
 """
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items[:] = [item for item in items if not (_uses_etcd(item) and _is_in(item, ABOVE_THE_STORE))]
-    for item in items:
-        if _uses_etcd(item) and not _is_in(item, ABOUT_THE_LOG):
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    with_etcd = list(filter(_uses_etcd, items))
+    for item in with_etcd:
+        if item.path.stem not in ABOUT_THE_LOG:
             item.add_marker(pytest.mark.release)
+    needless = {item for item in with_etcd if item.path.stem in ABOVE_THE_STORE}
+    items[:] = [item for item in items if item not in needless]
+    config.hook.pytest_deselected(items=list(needless))
 
 
 def _uses_etcd(item: pytest.Item) -> bool:
     return hasattr(item, "callspec") and item.callspec.params.get("log_settings") == "etcd"
-
-
-def _is_in(item: pytest.Item, files: frozenset[str]) -> bool:
-    return item.path.stem in files
 
 
 @pytest.fixture(scope="session")
