@@ -10,6 +10,7 @@ from conformance.scenario import Step
 
 FOLDER = Path(__file__).parent / "outcomes"
 DIFFERENCES = Path(__file__).parents[2] / "docs/reference/differences.md"
+MINOR_DIFFERENCES = DIFFERENCES.with_name("minor-differences.md")
 
 OUTAGE_LIMITS = (20, 45, 120)
 """Upper limits, in seconds, of the classes into which outages fall."""
@@ -60,7 +61,12 @@ def first_column(text: str) -> list[str]:
     return [re.sub(r"\[(.*?)\]\(.*?\)|<!--.*?-->", r"\1", cell) for cell in cells]
 
 
+def all_differences() -> str:
+    """Return the text of both pages of differences."""
+    return DIFFERENCES.read_text() + MINOR_DIFFERENCES.read_text()
+
+
 def documented(suite: str) -> set[str]:
     """Return the differences whose rows name a suite, as in ``<!-- tests: histories -->``."""
-    rows = re.findall(r"(?m)^\| (.+?)<!-- tests: (.+?) -->", DIFFERENCES.read_text())
+    rows = re.findall(r"(?m)^\| (.+?)<!-- tests: (.+?) -->", all_differences())
     return {topic for topic, suites in rows if suite in suites.split()}

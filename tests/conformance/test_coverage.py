@@ -220,5 +220,5 @@ def test_the_differences_are_exactly_the_documented_ones():
 
 
 def test_no_difference_has_two_rows():
-    counts = Counter(outcomes.first_column(outcomes.DIFFERENCES.read_text()))
+    counts = Counter(outcomes.first_column(outcomes.all_differences()))
     assert [topic for topic, count in counts.items() if count > 1] == []

@@ -103,7 +103,7 @@ def test_the_losses_are_exactly_the_documented_ones():
 
 def test_the_other_differences_are_documented():
     topics = {step.topic for step in STEPS if step.topic}
-    assert topics <= set(outcomes.first_column(outcomes.DIFFERENCES.read_text()))
+    assert topics <= set(outcomes.first_column(outcomes.all_differences()))
     assert topics >= outcomes.documented("better-outcomes")
     assert not [step.command for step in STEPS if step.topic and step.overswarm == step.docker]
 
