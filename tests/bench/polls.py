@@ -44,7 +44,8 @@ def _rows(swarms: Sequence[Swarm]) -> Iterator[Row]:
     for first, count in itertools.pairwise((0, FEW, MANY)):
         add_services(swarms, range(first, count))
         yield compare_polls(f"a poll of {count} services", clients, target=1)
-        yield _while_replacing(swarms, count)
+        if count == FEW:  # With many, the cost varies too much for a narrow interval.
+            yield _while_replacing(swarms, count)
     yield _service_ps(swarms)
     add_services(swarms, range(MANY, MOST))
     yield compare_polls(f"a poll of {MOST} services", clients, target=1)
