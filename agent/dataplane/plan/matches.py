@@ -38,6 +38,8 @@ _ENCRYPTED_PORT_BITS: Final = ENCRYPTED_SOURCE_PORTS[0] << 16
 """The leading bits of the UDP header that are all set in exactly the encrypted source ports."""
 FROM_ENCRYPTED_PORT: Final = f"@th,0,32 & {_ENCRYPTED_PORT_BITS:#x} == {_ENCRYPTED_PORT_BITS:#x}"
 FROM_PLAIN_PORT: Final = f"@th,0,32 & {_ENCRYPTED_PORT_BITS:#x} != {_ENCRYPTED_PORT_BITS:#x}"
+FROM_SYSTEM_PORT: Final = "@th,0,32 & 0xfc000000 == 0"
+"""Matches a source port below 1024, from which no tunnel sends."""
 
 
 def any_vni(vnis: Iterable[int]) -> str:

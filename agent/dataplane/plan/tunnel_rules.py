@@ -4,7 +4,8 @@ Other nodes trust this host's address, so only its kernel and root may send VXLA
 The host's firewall and its own VXLAN tunnels share the port:
 
 - Packets are tracked, because firewalls admit them by their state. A conntrack zone of their own
-  keeps them from being mistaken for replies to a container's connection.
+  keeps them from being mistaken for replies to a container's connection. Answers from servers on
+  ports below 1024 stay outside it, because masquerading can give a DNS query the tunnels' port.
 - Their addresses are never translated, so a forwarded packet cannot get this host's address.
 - Senders are checked for this node's VNIs and for ESP in UDP. Other VNIs are left alone.
 - After the host's firewall, a packet from a peer's second address gets its tunnel address, by
@@ -22,7 +23,15 @@ from typing import Final, NamedTuple
 
 from agent.dataplane.names import TUNNEL_TABLE, TUNNEL_ZONE
 from agent.dataplane.plan.firewall import build_table
-from agent.dataplane.plan.matches import HAS_VNI, ICMP_ERRORS, IP, IS_ESP_IN_UDP, VNI, any_vni
+from agent.dataplane.plan.matches import (
+    FROM_SYSTEM_PORT,
+    HAS_VNI,
+    ICMP_ERRORS,
+    IP,
+    IS_ESP_IN_UDP,
+    VNI,
+    any_vni,
+)
 from agent.dataplane.plan.objects import PlannedTable, SetElement
 from agent.nft.compare import listed_elements
 from agent.nft.table import Chain
@@ -54,6 +63,8 @@ def table(
     # After the raw table, where an administrator may have switched tracking off.
     set_zone = f"ct state != untracked ct zone set {TUNNEL_ZONE}"
     zone = f"{tunnel} {set_zone}"
+    # Only to this host: a forwarded reply would get this host's address back from its connection.
+    answer = f"{FROM_SYSTEM_PORT} {tunnel} fib daddr type local accept"
     # Outside its connection's zone an ICMP error counts as invalid, and firewalls drop it.
     error_zone = f"{ICMP_ERRORS[version].about_port(port)} {set_zone}"
     checked = []
@@ -70,7 +81,7 @@ def table(
             exempt.append(f"{HAS_VNI} {VNI} {vni} {to_remotes}accept")
     exempt.sort()
     chains = {
-        "input": Chain("prerouting priority -290", (zone, error_zone)),
+        "input": Chain("prerouting priority -290", (answer, zone, error_zone)),
         # Fragments are reassembled and IPsec is removed before this hook.
         "senders": Chain("input priority -300", tuple(checked)),
         "members": Chain("", members),

@@ -455,3 +455,28 @@ def test_the_routing_mesh_keeps_its_rules_when_the_last_container_leaves(world, 
     assert "overswarm-mesh" in site.host.sh("nft list tables")
     site.host.plane.destroy()
     assert "overswarm-mesh" not in site.host.sh("nft list tables")
+
+
+def test_a_query_from_the_data_path_port_gets_its_answer(site: OutboundHosts) -> None:
+    """Masquerading can choose that port. Tunnels send from 1024 upwards, and are never replies."""
+    site.start()
+    container = site.attach(2)
+    for port in (53, 1023, 1024):
+        site.outside.call(packets.serve, OUTSIDE, port)
+    assert container.call(packets.udp_from_port, 4789, OUTSIDE, 53)
+    assert container.call(packets.udp_from_port, 4789, OUTSIDE, 1023)
+    assert not container.call(packets.udp_from_port, 4789, OUTSIDE, 1024, 0.5)
+
+
+def test_a_reply_to_the_data_path_port_never_gets_the_hosts_address(site: OutboundHosts) -> None:
+    """Otherwise, a server behind a published port could send VXLAN packets as this node."""
+    site.start()
+    server = site.neighbour()
+    server.call(packets.serve, "198.51.100.2", 53)
+    site.host.sh(
+        "echo 1 > /proc/sys/net/ipv4/ip_forward; nft 'add table ip published;"
+        " add chain ip published requests { type nat hook prerouting priority -100; };"
+        " add rule ip published requests udp dport 53 dnat to 198.51.100.2'"
+    )
+    assert site.outside.call(packets.udp_from_port, 4790, "192.0.2.1", 53)
+    assert not site.outside.call(packets.udp_from_port, 4789, "192.0.2.1", 53, 0.5)

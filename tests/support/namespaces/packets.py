@@ -344,6 +344,19 @@ def udp_from(source: str, address: str, port: int = 7777, timeout: float = 0.3) 
             return False
 
 
+def udp_from_port(source_port: int, address: str, port: int, timeout: float = PATIENCE) -> bool:
+    """Send a datagram from a chosen port; return whether the same address and port answer."""
+    with socket.socket(family(address), socket.SOCK_DGRAM) as sender:
+        sender.bind(("", source_port))
+        sender.settimeout(timeout)
+        sender.connect((address, port))
+        sender.send(b"query")
+        try:
+            return bool(sender.recv(100))
+        except OSError:
+            return False
+
+
 def send_udp(source: str, address: str, port: int = 7778) -> None:
     """Send one datagram from ``source``."""
     with socket.socket(family(address), socket.SOCK_DGRAM) as sender:
