@@ -1,10 +1,10 @@
 """DNS lookups per second from a container, beside a Docker swarm.
 
-The clients run inside a service's task, or inside a container of ``docker run``. The C library's
-``getaddrinfo`` asks as applications do: one lookup at a time, with a new socket, for IPv4 and IPv6,
-and following the container's ``resolv.conf``. ``dnsperf`` keeps many queries open on one socket. It
-competes with the server for the CPU, so its rate varies with how the kernel schedules their
-threads. The CPU time that the daemon and the engine spend on each lookup varies less.
+The clients run inside a service's task, or inside a container that is also on a bridge, whose
+queries therefore pass Docker's resolver. The C library's ``getaddrinfo`` asks as applications do:
+one lookup at a time, with a new socket, for IPv4 and IPv6, and following the container's
+``resolv.conf``. ``dnsperf`` keeps many queries open on one socket. It competes with the server for
+the CPU, so its rate varies with how the kernel schedules their threads.
 """
 
 from __future__ import annotations
@@ -27,8 +27,6 @@ from typing import Any, NamedTuple
 
 from dns.rdatatype import AAAA, A
 
-from bench.footprint import cpu_seconds_of
-from bench.idle import node_processes
 from bench.rounds import alternate, compare
 from bench.swarms import NETWORK, PEER, SLEEP, Swarm, two_swarms
 from bench.table import Row, SkippedError, progress
@@ -97,6 +95,8 @@ def _start_askers(swarm: Swarm, upstream: str, folder: Path) -> tuple[Asker, Ask
         swarm.manager.docker(
             "run", "-d", f"--name={name}", f"--network={NETWORK}", *options, *SLEEP
         )
+    swarm.manager.docker("network", "create", "--driver=bridge", "plain")
+    swarm.manager.docker("network", "connect", "plain", "container")
     swarm.await_tasks("asker", 1)
     (task,) = swarm.containers("asker")
     return Asker(swarm, "container", folder), Asker(swarm, task, folder)
@@ -109,32 +109,20 @@ def _lookups(containers: Sequence[Asker], tasks: Sequence[Asker]) -> Iterator[Ro
         ("getaddrinfo, an external name", tasks, partial(_getaddrinfo, "a.example")),
         ("dnsperf, a container's name", tasks, partial(_dnsperf, "web")),
         ("dnsperf, an external name with a TTL of 0", tasks, uncached),
-        ("the same from a container of 'docker run'", containers, uncached),
+        ("the same from a container that is also on a bridge", containers, uncached),
     ):
-        yield from _rows(what, askers, workload)
+        yield _compare(what, askers, workload)
 
 
-def _rows(what: str, askers: Sequence[Asker], workload: Workload) -> Iterator[Row]:
-    """Compare the rate, and the CPU time of the daemon and the engine."""
+def _compare(what: str, askers: Sequence[Asker], workload: Workload) -> Row:
     progress(what)
 
-    def measure(asker: Asker, pids: Sequence[int]) -> tuple[float, float]:
-        before = sum(map(cpu_seconds_of, pids))
+    def rate(asker: Asker) -> float:
         count, seconds = workload(asker)
-        return count / seconds, 1e6 * (sum(map(cpu_seconds_of, pids)) - before) / count
+        return count / seconds
 
-    steps = {asker: partial(measure, asker, _servers(asker.swarm)) for asker in askers}
-    ours, theirs = (zip(*results, strict=True) for results in alternate(steps, ROUNDS).values())
-    yield compare(what, next(ours), next(theirs), unit="/s", peer=PEER, target=1)
-    yield compare(
-        "  CPU time of the server for each", next(ours), next(theirs), unit="us", peer=PEER
-    )
-
-
-def _servers(swarm: Swarm) -> list[int]:
-    """Return the processes that can answer queries. containerd only works for ``docker exec``."""
-    names = node_processes(swarm, "manager")
-    return [pid for pid, name in names.items() if not name.startswith("containerd")]
+    rates = alternate({asker: partial(rate, asker) for asker in askers}, ROUNDS)
+    return compare(what, *rates.values(), unit="/s", peer=PEER, target=1)
 
 
 def _getaddrinfo(name: str, asker: Asker) -> tuple[int, float]:
