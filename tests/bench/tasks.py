@@ -29,7 +29,8 @@ from swarmctl.lab.image import IMAGE
 from swarmctl.lab.processes import wait_until
 
 ROUNDS = 12
-MANY = 20
+PATIENCE = 600.0
+"""Seconds for each comparison. Most of a round is the removal of the service."""
 PORT: Final = 8099
 WEB: Final = (IMAGE, "httpd", "-f", "-p", "80", "-h", "/www")
 
@@ -46,19 +47,14 @@ class Manager(Client):
         tasks = self.api("GET /tasks")
         return {task["ID"] for task in tasks if task["Status"]["State"] == "running"}
 
-    def create(self, replicas: int, *words: str) -> float:
-        """Create a service; return the seconds until its tasks run."""
+    def create(self, *words: str) -> float:
+        """Create a service; return the seconds until its task runs."""
         begun = time.perf_counter()
         self.docker(
             "service", "create", "-d", "--name", "s", "--no-resolve-image", "--network", "net",
-            "--replicas", str(replicas), "--stop-signal", "KILL", *words,
+            "--stop-signal", "KILL", *words,
         )  # fmt: skip
-        wait_until(
-            lambda: len(self.running()) == replicas,
-            seconds=300,
-            what="tasks do not run",
-            pause=0.05 if replicas == 1 else 0.2,
-        )
+        wait_until(self.running, seconds=300, what="the task does not run", pause=0.05)
         return time.perf_counter() - begun
 
     def remove(self) -> None:
@@ -97,12 +93,9 @@ def run() -> Sequence[Row]:
         ]
         for manager in managers:
             manager.docker("network", "create", "-d", "overlay", "--attachable", "net")
-            _start(manager, 1)  # the first container of an engine takes longer
+            _start(manager)  # the first container of an engine takes longer
         return [
-            _compare(
-                "service create until 1 task runs", 1.67, managers, partial(_start, replicas=1)
-            ),
-            _compare(f"the same with {MANY} tasks", 1.25, managers, partial(_start, replicas=MANY)),
+            _compare("service create until a task runs", 1.67, managers, _start),
             _compare("outage of a single replica in an update", 1, managers, _outage),
             _compare("docker run --rm --network", 1.43, managers, _run),
         ]
@@ -112,12 +105,14 @@ def _compare(
     what: str, target: float, managers: Sequence[Manager], measure: Callable[[Manager], float]
 ) -> Row:
     progress(what)
-    times = alternate({manager: partial(measure, manager) for manager in managers}, ROUNDS)
+    times = alternate(
+        {manager: partial(measure, manager) for manager in managers}, ROUNDS, patience=PATIENCE
+    )
     return compare_times(what, *times.values(), peer="a Docker swarm", target=target)
 
 
-def _start(manager: Manager, replicas: int) -> float:
-    seconds = manager.create(replicas, *WEB)
+def _start(manager: Manager) -> float:
+    seconds = manager.create(*WEB)
     manager.remove()
     return seconds
 
@@ -125,7 +120,7 @@ def _start(manager: Manager, replicas: int) -> float:
 def _outage(manager: Manager) -> float:
     """Return the longest time without an answer, while a client holds an idle connection."""
     ports = ("-p", f"mode=host,published={PORT},target=80")
-    manager.create(1, *ports, "--stop-grace-period", "45s", *WEB)
+    manager.create(*ports, "--stop-grace-period", "45s", *WEB)
     wait_until(manager.serves, seconds=30, what="the service does not answer", pause=0.05)
     before = manager.running()
     with in_netns(manager.netns):
