@@ -19,10 +19,11 @@ from bench.footprint import processor_seconds
 from bench.table import Row, progress
 
 NODES: Final = 40
-IDLE: Final = 20.0
+IDLE: Final = 60.0
 SETTLE: Final = 8.0
 """Seconds after a change in which gossip ends."""
-REPLACEMENTS: Final = 4
+REPLACEMENTS: Final = 14
+"""Enough for about as long as ``IDLE``, so that both include the same periodic work."""
 
 
 def run() -> Sequence[Row]:

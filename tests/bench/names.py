@@ -31,6 +31,7 @@ from bench.rounds import alternate, compare
 from bench.swarms import NETWORK, PEER, SLEEP, Swarm, two_swarms
 from bench.table import Row, SkippedError, progress
 from swarm.linux.netns import in_netns
+from swarmctl.lab.cluster import Lab
 
 WINDOW = 20
 """The number of queries that ``dnsperf`` keeps open."""
@@ -42,6 +43,8 @@ LIFETIME = 600.0
 """Seconds after which a helper process ends by itself."""
 SERVER = ("127.0.0.11", 53)
 
+UPSTREAMS = ("ns1", "ns2")
+"""Each client has a name server of its own. Two would exhaust the host's ports for masquerading."""
 UNCACHED = "uncached"
 """The upstream server gives names with this label a TTL of 0."""
 GETADDRINFO = """
@@ -75,26 +78,33 @@ def run() -> Sequence[Row]:
     with (
         tempfile.TemporaryDirectory(prefix="swarm-bench-") as folder,
         two_swarms("dns", workers=0) as swarms,
+        contextlib.ExitStack() as stack,
     ):
-        host = swarms[1].engines[0]
-        netns = str(swarms[1].lab.state.netns(host.host))
-        with _process(_upstream, netns, host.address):
-            askers = [_start_askers(swarm, host.address, Path(folder)) for swarm in swarms]
-            containers, tasks = zip(*askers, strict=True)
-            return list(_lookups(containers, tasks))
+        upstreams = [stack.enter_context(_upstream_host(swarms[0].lab, name)) for name in UPSTREAMS]
+        askers = [_start_askers(swarm, upstreams, Path(folder)) for swarm in swarms]
+        containers, tasks = zip(*askers, strict=True)
+        return list(_lookups(containers, tasks))
 
 
-def _start_askers(swarm: Swarm, upstream: str, folder: Path) -> tuple[Asker, Asker]:
+@contextlib.contextmanager
+def _upstream_host(lab: Lab, name: str) -> Iterator[str]:
+    """Add a host with a name server, and provide its address."""
+    address = lab.add_bare(name).address
+    with _process(_upstream, str(lab.state.netns(name)), address):
+        yield address
+
+
+def _start_askers(swarm: Swarm, upstreams: Sequence[str], folder: Path) -> tuple[Asker, Asker]:
     """Start a container and a task that ask, and the container ``web`` that they ask for."""
     shared = {path: path for path in ("/usr", "/lib", "/lib64") if Path(path).exists()}
     shared |= {sys.base_prefix: sys.base_prefix, str(folder): "/bench"}
     options = [f"--mount=type=bind,src={src},dst={dst},readonly" for src, dst in shared.items()]
-    options += [f"--dns={upstream}", "--stop-signal=KILL"]
-    swarm.create_service("asker", *options, *SLEEP)
+    options.append("--stop-signal=KILL")
+    for_container, for_task = (f"--dns={address}" for address in upstreams)
+    swarm.create_service("asker", for_task, *options, *SLEEP)
+    start = ("run", "-d", f"--network={NETWORK}", for_container, *options)
     for name in ("web", "container"):
-        swarm.manager.docker(
-            "run", "-d", f"--name={name}", f"--network={NETWORK}", *options, *SLEEP
-        )
+        swarm.manager.docker(*start, f"--name={name}", *SLEEP)
     swarm.manager.docker("network", "create", "--driver=bridge", "plain")
     swarm.manager.docker("network", "connect", "plain", "container")
     swarm.await_tasks("asker", 1)
