@@ -21,7 +21,7 @@ help:
 	@echo "  make demo-migrate    take over a Docker swarm while its containers keep running"
 	@echo
 	@echo "  make test-unit       the tests that need neither root nor system packages"
-	@echo "  make test            the tests for every change (3 minutes); ARGS='-k name' is passed to pytest"
+	@echo "  make test            the tests for every change (6 minutes on two cores); ARGS='-k name' is passed to pytest"
 	@echo "  make test-all        the other tests of CI: failures, the current Docker and Podman, packages, a stock kernel"
 	@echo "  make test-distribution  a few of these with the distribution's Docker and Podman"
 	@echo "  .ci/run [JOB...]     what CI runs: all of the above and make check; .ci/run --list names the jobs"

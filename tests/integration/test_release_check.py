@@ -1,12 +1,13 @@
 """The release check records what ran, and has a stage for each claim of the platforms page."""
 
+import fcntl
 import re
 import subprocess
 
 import pytest
 from support.lab.releases import PROJECT
 
-from deploy.testing.release_check import FOLDERS, STAGES, main
+from deploy.testing.release_check import BENCHMARKS, FOLDERS, STAGES, main
 
 TESTS = PROJECT / "tests"
 COMMIT = "git -c user.name=a -c user.email=a@example.com commit -q --allow-empty -m a"
@@ -27,7 +28,8 @@ def check(tmp_path, monkeypatch, capsys):
 
 def test_a_check_continues_and_repeats_one_stage(check, monkeypatch):
     monkeypatch.setenv("ARGS", "-k nothing")
-    strict = '[ "$CI" ] && [ -z "$ARGS" ]'
+    monkeypatch.setenv("SWARM_BENCH_TASKS", "1")
+    strict = '[ "$CI" ] && [ -z "$ARGS$SWARM_BENCH_TASKS" ]'
     assert check("a", "b", a=strict, b="false", c="true")[:2] == (
         1,
         ["passed", "FAILED", "not run"],
@@ -44,6 +46,23 @@ def test_a_result_counts_only_for_an_unchanged_checkout(check, change):
     with pytest.raises(SystemExit, match="change"):
         check("a", a=change)
     assert check("--summary", a="true")[:2] == (1, ["not run"])
+
+
+def test_a_running_stage_blocks_only_itself(check, tmp_path):
+    assert check("a", a="true", b="true")[1] == ["passed", "not run"]
+    with (tmp_path / "record/a.lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(SystemExit, match="another release check runs the stage a"):
+            check("a", a="false", b="true")
+        assert check("b", a="false", b="true")[:2] == (0, ["passed", "passed"])
+
+
+def test_the_benchmarks_are_those_of_the_manual_and_each_has_a_stage():
+    sources = TESTS.glob("bench/*.py")
+    assert {path.stem for path in sources if "\ndef run()" in path.read_text()} == set(BENCHMARKS)
+    page = (PROJECT / "docs/reference/measurements.md").read_text()
+    assert [name for name in BENCHMARKS if f"`{name}`" not in page] == []
+    assert set(re.findall(r"(?m)^`(\w+)`:", page)) <= set(BENCHMARKS)
 
 
 def test_every_folder_with_release_tests_has_a_stage():
