@@ -16,7 +16,6 @@ from manager.cluster.file_versions import update_file
 from manager.cluster.homes import release_slot
 from manager.cluster.runtime_spec import files_of
 from manager.cluster.services import create_service, remove_service, update_service
-from manager.cluster.successors import follow_successor
 from manager.cluster.tasks import give_up_task
 from manager.process import task_reaper
 from manager.scheduler import scheduler
@@ -278,6 +277,9 @@ class SimulatedSwarm:
                 )
 
     def follow_successor(self, name, old, new, tx):
+        # Not at the top: the simulation also runs on earlier releases, which lack this module.
+        from manager.cluster.successors import follow_successor
+
         homes = tx.clusters.only().slot_homes
         follow_successor(tx, name, old, new)
         for home in homes:
