@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
-	@echo "  make demo            see it work: three hosts on this machine, one network (1 minute)"
+	@echo "  make demo            see it work: three hosts on this machine, one network (30 s after the installation)"
 	@echo "  make demo-docker     the same with stock Docker engines"
 	@echo "  make demo-stack      Traefik, a web application and PostgreSQL, through an update and the loss of a node"
 	@echo "  make demo-encrypted  an encrypted network, under a stock kernel in an emulated machine"
