@@ -16,6 +16,7 @@ from ipaddress import ip_address, ip_network
 import dns.message
 import dns.rrset
 import pytest
+from support.docker import random_swarm
 from support.docker.docker_swarm import SECONDS, DockerSwarm, docker_swarm
 from support.docker.habits import PAGE, Life, dockerd_flags
 from support.docker.random_swarm import Design, draw
@@ -42,6 +43,15 @@ HOST_STATE = """
 iptables -w -S; iptables -w -t nat -S; nft list tables; ip -o link; ip route show table all
 ls -A "$0" "$1"; swarm info --format {{.Swarm}}
 """
+
+
+def test_the_seeds_make_every_choice():
+    designs = [draw(seed) for seed in (CI_SEED, *RELEASE_SEEDS)]
+    assert {design.obstacle for design in designs} == {"", *random_swarm.OBSTACLES}
+    migrated = repr([design for design in designs if not design.obstacle])
+    kinds = ("LANS", "ROUTES", "INIT_FLAGS", "SUBNETS", "NETWORK_FLAGS", "SERVICE_FLAGS", "HABITS")
+    choices = [choice for kind in kinds for choice in getattr(random_swarm, kind) if choice]
+    assert [each for each in choices if not all(word in migrated for word in each.split())] == []
 
 
 @pytest.mark.parametrize("seed", SEEDS)
