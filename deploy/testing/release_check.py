@@ -37,10 +37,13 @@ BENCHMARKS: Final = (
 )
 """The benchmarks, in the order of the manual's measurements. Each is a stage."""
 
+_OPTIONS: Final = {"simulations": "--timeout 3600 "}
+"""Further options for pytest. The simulations only compute, and pass however slowly they run."""
+
 STAGES: Final = {
     "ci": ".ci/run",
     **{
-        name: f"make test-release ARGS='tests/{' tests/'.join(folders)}'"
+        name: f"make test-release ARGS='{_OPTIONS.get(name, '')}tests/{' tests/'.join(folders)}'"
         for name, folders in FOLDERS.items()
     },
     "pythons": "make test-pythons",
