@@ -373,6 +373,25 @@ def test_only_a_repetition_lets_a_rollback_go_further_than_dockers(between, vers
 
 
 @pytest.mark.parametrize(
+    ("program", "settings", "starts_on_docker", "passes"),
+    [
+        (Program.LISTENS_LATE, {}, 3, True),
+        (Program.LISTENS_LATE, {}, 2, False),
+        (Program.LISTENS_LATE, {"port": "ingress"}, 3, False),
+        (Program.LISTENS_LATE, {"order": "stop-first"}, 3, False),
+        (Program.SERVES, {}, 3, False),
+    ],
+)
+def test_only_dockers_surplus_tasks_may_cover_a_late_listener(
+    program, settings, starts_on_docker, passes
+):
+    steps = release(program, program, **{"order": "start-first"} | settings)
+    ours = seen([1, 1], lowest=0, starts=[1, 1])
+    result = judge(steps, ours, seen([1, 1], lowest=1, starts=[1] * starts_on_docker))
+    assert list(result.objections) == ([] if passes else [1])
+
+
+@pytest.mark.parametrize(
     ("action", "ours", "passes"),
     [
         ("rollback", seen([0, 0], "rollback_completed", version=0), True),

@@ -89,6 +89,19 @@ class Comparison:
         return actions[-3:] == [Action.RELEASE, Action.UNCHANGED, Action.ROLLBACK]
 
     @property
+    def is_covered_by_surplus(self) -> bool:
+        """Whether Docker's surplus start-first tasks have kept an old one until they listened.
+
+        Without a published port, both swarms otherwise stop it before a late listener serves.
+        """
+        settings, docker = self.history.settings, self.docker
+        return (
+            (settings.order, settings.port) == ("start-first", "")
+            and self.history.versions[docker.version].program is Program.LISTENS_LATE
+            and docker.starts.count(docker.version) > self.wanted(docker)
+        )
+
+    @property
     def releases_late_crash(self) -> bool:
         """Whether the step's release fails only after Docker has stopped monitoring it."""
         return self.step.version is not None and self.step.version.program is Program.CRASHES_LATE

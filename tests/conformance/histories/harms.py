@@ -31,7 +31,8 @@ def _of_service(case: Comparison) -> dict[str, bool]:
     release = case.step.version
     is_undone = release is not None and docker.version == release.number != ours.version
     # A rollback that does nothing on Docker stops no task there.
-    has_dip = ours.lowest < min(docker.lowest, wanted) and not case.rolls_back_repetition
+    is_comparable = not (case.rolls_back_repetition or case.is_covered_by_surplus)
+    has_dip = is_comparable and ours.lowest < min(docker.lowest, wanted)
     return {
         "fewer tasks serve": len(ours.serving) < min(len(docker.serving), wanted),
         "fewer tasks serve during the step": has_dip,
