@@ -18,7 +18,6 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.release,
     pytest.mark.timeout(1200),
-    pytest.mark.xdist_group("package"),
 ]
 
 STACK = f"""

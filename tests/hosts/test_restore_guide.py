@@ -17,7 +17,6 @@ pytestmark = [
     pytest.mark.long,
     pytest.mark.release,
     pytest.mark.timeout(1500),
-    pytest.mark.xdist_group("package"),
 ]
 
 INSTALL = "cat > new.deb; dpkg --force-unsafe-io -i new.deb"

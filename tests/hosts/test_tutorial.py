@@ -88,7 +88,6 @@ def reader(package, host_image, tmp_path):
 @pytest.mark.long
 @pytest.mark.release
 @pytest.mark.timeout(1200)
-@pytest.mark.xdist_group("package")
 def test_the_tutorial_works_as_written(reader):
     assert len(STEPS) == PAGE.count("$ ") > 0
     for step in STEPS:
