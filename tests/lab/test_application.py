@@ -29,7 +29,7 @@ HOSTS = ("m1", "w1", "w2")
 
 
 @pytest.fixture(scope="module")
-def site():
+def installation():
     with default_hangup_for_children(), docker_lab("shop", *HOSTS) as hosts:
         hosts.form(*HOSTS)
         # On a worker, so that the manager can watch the loss of its node.
@@ -37,6 +37,13 @@ def site():
         with site_on(hosts.lab, db=database) as site:
             site.install()
             yield site
+
+
+@pytest.fixture
+def site(installation):
+    """The installation, once the replacements that an earlier test has caused are complete."""
+    installation.stack.await_settled()
+    return installation
 
 
 def releases_served(site):
@@ -185,7 +192,7 @@ def test_the_database_finds_its_rows_after_its_host_has_joined_again(site):
     with site.client.writing():
         swarm(home, "leave")
         swarm(home, *re.search("join --token.*", swarm("m1", "join-token", "worker"))[0].split())
-        stack.wait(lambda: "--to" in swarm("m1", "service", "homes"), "there is no advice")
+        stack.wait(lambda: "node replace" in swarm("m1", "service", "homes"), "there is no advice")
         for command in re.findall("'swarm (.*?)'", swarm("m1", "service", "homes")):
             swarm("m1", *command.split())
         stack.docker("node", "rm", former)

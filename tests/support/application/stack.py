@@ -105,6 +105,14 @@ class Stack:
 
         self.wait(has_converged, "replicas are missing")
 
+    def await_settled(self) -> None:
+        """Wait until no task starts or stops. Replica counts include tasks that are to stop."""
+
+        def is_settled(task: dict[str, str]) -> bool:
+            return (task["DesiredState"] == "Running") == task["CurrentState"].startswith("Running")
+
+        self.wait(lambda: all(map(is_settled, self.tasks())), "a task starts or stops")
+
     def await_update(self, service: str, state: str = "completed") -> None:
         self.wait(
             lambda: self.inspect(service).get("UpdateStatus", {}).get("State") == state,
