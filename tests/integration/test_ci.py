@@ -193,6 +193,16 @@ def test_a_missing_program_skips_its_tests_except_in_ci(tmp_path):
     assert "skipped in CI" in output
 
 
+def test_a_failure_is_printed_even_if_the_run_never_ends(tmp_path):
+    source = "import os\ndef test_it(): assert 1 == 2\ndef test_end(): os._exit(9)"
+    create(tmp_path, {"unit/test_it.py": source})
+    status, output = run(
+        "env", f"--chdir={tmp_path}", ".venv/bin/pytest", "--randomly-dont-reorganize"
+    )
+    assert status == 9
+    assert re.search(r"\nfailure: \S+::test_it: .*assert 1 == 2", output)
+
+
 def test_the_demo_asks_for_privileges_before_it_installs_anything(tmp_path):
     create(tmp_path, {})
     shutil.copy(PROJECT / "swarm/linux/capabilities.py", tmp_path / "swarm/linux")

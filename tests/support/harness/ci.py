@@ -1,6 +1,6 @@
 """A pytest plugin for CI that fails skipped tests unless their reason is listed here.
 
-``--failures`` lists the tests to rerun.
+``--failures`` lists the tests to rerun. In CI, each failure is also printed as it occurs.
 """
 
 from __future__ import annotations
@@ -56,6 +56,24 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="FILE",
         help="if all tests ran, list the failed ones in FILE",
     )
+
+
+class _EarlyFailures:
+    """Prints a failure at once, so that a run of an hour need not end before it can be fixed."""
+
+    def __init__(self, terminal: pytest.TerminalReporter) -> None:
+        self._terminal = terminal
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed:
+            self._terminal.write(f"\nfailure: {report.nodeid}: {_cause(report)}\n", flush=True)
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    plugins = session.config.pluginmanager
+    if os.environ.get("CI") and (terminal := plugins.get_plugin("terminalreporter")):
+        plugins.register(_EarlyFailures(terminal))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:
