@@ -53,6 +53,9 @@ def create_host(lab: LabState, host: Host) -> None:
     libc.mount_tmpfs(str(lab.run_dir(host.name)), "mode=711")
     _create_namespace(netns, libc.CLONE_NEWNET, links.prepare)
     _create_namespace(lab.uts(host.name), libc.CLONE_NEWUTS, lambda: socket.sethostname(host.name))
+    # The port of an earlier host with this name lasts until the kernel has destroyed its namespace.
+    with contextlib.suppress(HostError):
+        run_in_netns(lab.underlay_netns, lambda: links.delete(port_name(host.name)))
     _connect(lab, host.name, netns)
     set_addresses(lab, host)
 

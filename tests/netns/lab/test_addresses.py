@@ -94,3 +94,12 @@ def test_modules_in_the_current_directory_are_not_imported(tmp_path):
             argv, env=environment, cwd=tmp_path, capture_output=True, check=False
         )
     assert (ended.returncode, ended.stderr) == (0, b"")
+
+
+def test_a_host_can_return_before_the_kernel_has_destroyed_its_old_namespace():
+    with clean_lab("back") as lab:
+        build(lab)
+        with lab.state.netns("b").open():  # keeps the namespace, and with it the bridge's port
+            lab.remove_bare("b")
+            lab.add_bare("b")
+            assert seen_as(lab, "a", "b", "192.0.2.2") == "192.0.2.1"
