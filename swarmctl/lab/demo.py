@@ -277,12 +277,17 @@ class Demo:
 
     def packet_counts(self, host: str, network: str) -> tuple[int, int]:
         """Return the (received, sent) packet counts of a network's VXLAN device."""
+        local = self.local_network(host, network)
+        return local.rx_packets, local.tx_packets
+
+    def local_network(self, host: str, network: str) -> local_pb2.LocalNetwork:
+        """Return a host's counters for a network. They are zero if the host does not use it."""
         with self.lab.client(host) as client:
             answer = client.local.ListLocalNetworks(local_pb2.ListLocalNetworksRequest())
         for local in answer.networks:
             if local.network.spec.annotations.name == network:
-                return local.rx_packets, local.tx_packets
-        return 0, 0
+                return local
+        return local_pb2.LocalNetwork()
 
     def inspect(self, network: str) -> dict[str, Any]:
         networks: list[dict[str, Any]] = json.loads(

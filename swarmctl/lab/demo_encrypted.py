@@ -12,6 +12,7 @@ from swarm.contract import VNI_OPTION
 from swarmctl.lab.capture import Capture, PacketCounts
 from swarmctl.lab.demo import PROGRAM, STEP_TIMEOUT, Demo, DemoFailedError, Steps
 from swarmctl.lab.processes import wait_until
+from swarmctl.lab.workloads import FORGED_SIZE
 
 ROTATIONS: Final = 3
 """Number of key rotations needed to remove the initial key from the key ring."""
@@ -73,14 +74,15 @@ class EncryptedDemo(Demo):
             f"the host eve ({attacker.address}) sends {FORGED_PACKETS} VXLAN packets for each"
             f" network to w1, with w2's address ({member})"
         )
-        before = {name: self.packet_counts("w1", name)[0] for name in ("net1", "net2")}
+        before = {name: self.local_network("w1", name).rx_bytes for name in ("net1", "net2")}
         for vni in (self.encrypted_vni, self.plain_vni):
             arguments = (target, member, str(vni), str(FORGED_PACKETS))
             result = self.lab.run("eve", *PROGRAM, "forge", *arguments)
             self.check(result.returncode == 0, "packets sent", result.stderr)
 
         def accepted(network: str) -> int:
-            return self.packet_counts("w1", network)[0] - before[network]
+            # The device also receives liveness probes, so its count of packets would be too high.
+            return (self.local_network("w1", network).rx_bytes - before[network]) // FORGED_SIZE
 
         wait_until(
             lambda: accepted("net2") >= FORGED_PACKETS,

@@ -20,6 +20,8 @@ from typing import Any, Final
 
 LINGER_SECONDS: Final = 30
 BLOCK_SIZE: Final = 32 * 1024
+FORGED_SIZE: Final = 1200
+"""Bytes in the payload of a forged frame. The size tells it from the nodes' own small probes."""
 
 
 def serve(port: int) -> int:
@@ -179,7 +181,7 @@ def forge(host: str, source: str, vni: int, count: int) -> int:
 
     Nodes accept packets from each other only, so the attacker uses the address of one.
     """
-    frame = bytes.fromhex("024200000001024200000002") + b"\x08\x00" + bytes(46)
+    frame = bytes.fromhex("024200000001024200000002") + b"\x08\x00" + bytes(FORGED_SIZE)
     data = (0x08 << 24).to_bytes(4, "big") + (vni << 8).to_bytes(4, "big") + frame
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
         sender.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
