@@ -34,6 +34,7 @@ from swarm.model import (
     TaskSpec,
     TaskState,
 )
+from swarm.presence import is_down_with_keeper
 from swarm.reports.facts import EndpointFacts, FindQuestion, Question
 from swarmctl.diagnose import echo
 from swarmctl.diagnose.nodes import Nodes
@@ -212,8 +213,12 @@ def _remove(client: Client, name: str) -> list[str]:
     service_ids = [service.id for service in services]
     while tasks := client.tasks(service_ids=service_ids):
         waiting = {task.node_id for task in tasks}
-        down = {node.id for node in client.nodes() if node.status.state is NodeState.DOWN}
-        if waiting <= down or time.monotonic() > deadline:
+        silent = {
+            node.id
+            for node in client.nodes()
+            if node.status.state is NodeState.DOWN and not is_down_with_keeper(node)
+        }
+        if waiting <= silent or time.monotonic() > deadline:
             return sorted(waiting)
         time.sleep(POLL)
     return []

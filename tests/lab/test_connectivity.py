@@ -124,6 +124,15 @@ def test_a_node_that_dies_meanwhile_does_not_hide_the_results(has_keeper) -> Non
             lab.kill("w1")
             if not has_keeper:
                 send_signal(find_module(lab.state, "w1", "agent.keeper_main"), signal.SIGKILL)
+            command.send_signal(signal.SIGSTOP)  # so that the node is down before the removal
+            try:
+                wait_until(
+                    lambda: "Down" in Cluster(lab).swarm("m1", "node", "ls"),
+                    seconds=120,
+                    what="w1 is not down",
+                )
+            finally:
+                command.send_signal(signal.SIGCONT)
             output, errors = command.communicate(timeout=240)
         assert output, errors
         assert json.loads(output)[0]["Results"]
