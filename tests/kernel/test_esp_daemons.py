@@ -284,9 +284,7 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(
         site.transfer("d1", "w1")
         exhaust_dockers_format(site)
         show("going back")
-        releases.downgrade(lab, "w1", previous_release)  # as the changelog prescribes
-        eventually(lambda: "set secured" in site.sh("w1", "nft list sets"), False, seconds=SECONDS)
-        releases.downgrade(lab, "w1", release_without_esp_in_udp)
+        go_back(site, "w1", release_without_esp_in_udp, through=previous_release)
         site.await_format(*PAIR, in_udp=False)
         site.await_connection()
         site.transfer()
@@ -311,7 +309,7 @@ def test_the_last_release_is_upgraded_and_restored_without_loss(lab, previous_re
 
 @pytest.mark.release
 def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
-    lab, release_without_encrypted_cache
+    lab, release_without_encrypted_cache, previous_release
 ):
     """Each combination of releases negotiates new keys, also after a downgrade.
 
@@ -341,7 +339,7 @@ def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
         lab.await_ready("m1", 2)
         assert site.is_cached(talk, "w1")
         with site.without_loss(), chatting(talk):
-            releases.downgrade(lab, "w1", release_without_encrypted_cache)
+            go_back(site, "w1", release_without_encrypted_cache, through=previous_release)
             lab.await_ready("m1", 2)
             site.rotate_keys()
             use_connection()
@@ -351,6 +349,13 @@ def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
             releases.upgrade(lab, "w1")
             lab.await_ready("m1", 2)
             use_connection()
+
+
+def go_back(site, host, release, *, through):
+    """Downgrade to a release before 0.8.0 in two steps, as the changelog prescribes."""
+    releases.downgrade(site.lab, host, through)
+    eventually(lambda: "set secured" in site.sh(host, "nft list sets"), False, seconds=SECONDS)
+    releases.downgrade(site.lab, host, release)
 
 
 @contextmanager
