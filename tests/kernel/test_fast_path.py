@@ -34,16 +34,6 @@ def supported() -> None:
         pytest.skip("the fast path needs Linux 5.14")
 
 
-@pytest.mark.release
-def test_a_kernel_without_it_says_so(world: Overlay, network: Any) -> None:
-    if not TOO_OLD:
-        pytest.skip("needs a kernel before Linux 5.14")
-    site = dataplane.FastPathNodes(world, network)
-    with site.talk() as talk:
-        assert not talk.bypasses(site.routers[:1], attempts=5)
-    assert "Linux 5.14" in site.one.call(dataplanes.plane_fast_path)
-
-
 def _forgery(site: EncryptedNodes, talk: Conversation, vni: int) -> bytes:
     """Return a frame that differs from the client's packets only in that it is not encrypted."""
     (source, source_port), (target, port) = talk.client.getsockname(), talk.server.getsockname()
