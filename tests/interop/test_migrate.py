@@ -282,7 +282,8 @@ def test_the_doctor_recognises_an_engine_that_an_earlier_migration_reloaded() ->
         engine, lab = swarm["m1"], swarm.mixed.cluster.lab
         swarm.service("web")
         swarm.await_tasks(web=1)
-        assert "Warning" not in swarm.migrate("m1")
+        (warning,) = (line for line in swarm.migrate("m1").splitlines() if "Warning" in line)
+        assert "will leave its containers running (dockerd is not run by systemd)" in warning
 
         def is_reported() -> bool:
             return "Docker has reloaded its configuration" in swarm.swarm("m1", "doctor").stdout
