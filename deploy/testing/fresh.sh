@@ -81,7 +81,7 @@ share "$cache/pip" /root/.cache/pip
 archives=$root/var/cache/apt/archives
 copy_packages() { flock "$base.lock" find "$1" -maxdepth 1 -name '*.deb' -exec cp --preserve=timestamps --update -t "$2" {} +; }
 copy_packages "$downloads" "$archives"
-git clone --quiet "$project" "$root/root/project"
+git clone --quiet --dissociate "$project" "$root/root/project"  # objects that it borrows would be out of reach
 
 environment=(HOME=/root LANG=C.UTF-8 "TERM=${TERM:-dumb}" PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin)
 environment+=(PIP_COMPILE=false)  # a run imports few of the modules that it installs
