@@ -95,6 +95,10 @@ def test_a_swarm_is_refused_unchanged_or_works_afterwards(seed, tmp_path):
 def test_the_same_steps_work_without_a_migration(seed, tmp_path):
     design = draw(seed)
     design.init = [flag for flag in design.init if flag != "--autolock"]  # a restart would lock it
+    for network in design.networks:
+        # Docker puts each container into a random subnet, and loses packets between the subnets.
+        for flag in [flag for flag in network.flags if flag.startswith("--subnet=")][1:]:
+            network.flags.remove(flag)
     with living_swarm(design, tmp_path) as life:
         for step in life.steps():
             step()
