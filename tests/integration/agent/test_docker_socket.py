@@ -239,7 +239,8 @@ async def test_the_group_of_the_daemons_socket_may_use_it_too() -> None:
                 assert await process.wait() == code
 
 
-async def test_the_tls_port_opens_as_soon_as_it_is_free(tmp_path):
+async def test_the_tls_port_opens_as_soon_as_it_is_free(tmp_path, monkeypatch):
+    monkeypatch.setattr(SIDE_JOBS, "_failures", {})  # those of earlier tests
     ca = OperatorCa()
     files = {f"api_{key}": path for key, path in ca.write_server_files(tmp_path)._asdict().items()}
     with socket.create_server(("127.0.0.1", 0)) as other:

@@ -209,7 +209,8 @@ async def test_the_server_does_not_look_up_the_name_of_its_address(monkeypatch, 
     assert metrics.port
 
 
-async def test_a_port_in_use_is_reported_until_it_is_free() -> None:
+async def test_a_port_in_use_is_reported_until_it_is_free(monkeypatch) -> None:
+    monkeypatch.setattr(SIDE_JOBS, "_failures", {})  # those of earlier tests
     first = Metrics(member_with(None), "127.0.0.1", 0)
     async with asyncio.TaskGroup() as group:
         served = await serving(first, group)
