@@ -45,8 +45,10 @@ CACHED = frozenset({"container", "virtual", "gateway", "ingress port"})
 """Kinds of paths with a shortcut."""
 LONG_TALK = 20
 """Round trips of a connection that shows which path it takes."""
-ATTEMPTS = 10
-"""Of such a connection: an agent may empty the cache at any time."""
+BURSTS, ATTEMPTS = 4, 3
+"""Such a connection is tried in a few bursts, because an agent may empty the cache at any time."""
+PAUSE = 1.0
+"""Seconds between bursts. Each step of an agent's check empties the cache, and there are many."""
 RESETS = 1
 """Packets of a TCP connection that a host receives even if the handshake skips it."""
 BROKEN = 0.25
@@ -151,7 +153,7 @@ class Comparison:
         """Exactly those hosts on the way that have the fast path must take it."""
         hosts, is_fast = self._site.hosts, self._cluster.fast_path
         first = _first_host(path)
-        for _ in range(ATTEMPTS):
+        for _ in _attempts():
             result = Result(path, 8, LONG_TALK)
             before = {host: host.forwarded() for host in hosts}
             self._traffic.attempt([result], PATIENCE)
@@ -172,7 +174,7 @@ class Comparison:
         on_vpn = self._cluster.on_vpn
         if len(path.receivers) > 1 or (path.protocol == "tcp" and not underlay.has_tcx()):
             return ""
-        for _ in range(ATTEMPTS):
+        for _ in _attempts():
             before = [host.datagrams() for host in ends]
             self._traffic.attempt([Result(path, 8, LONG_TALK)], PATIENCE)
             received = {h.number: h.datagrams() - n for h, n in zip(ends, before, strict=True)}
@@ -234,6 +236,12 @@ class Comparison:
         yield from (f"flows: missing {flow}" for flow in sorted(flows - found))
         yield from (f"flows: unexpected {flow}" for flow in sorted(found - flows - optional))
         self._seen.update(f"flow: {flow.verdict}" for flow in flows)
+
+
+def _attempts() -> Iterator[int]:
+    for burst in range(BURSTS):
+        time.sleep(PAUSE if burst else 0)
+        yield from range(ATTEMPTS)
 
 
 def _first_host(path: model.Path) -> int:
