@@ -59,12 +59,15 @@ def main(options: Namespace, front: Front) -> int:
     stderr.write_in_background()
     sys.setswitchinterval(SWITCH_SECONDS)
     notifier = Notifier.from_environment()
+    # Programs such as systemctl would report their own failures to the agent as this manager's.
+    environment = dict(os.environ)
+    os.environ.pop("NOTIFY_SOCKET", None)
     try:
         unlock_key = parse_unlock_key(sys.stdin.readline()) if options.unlock else None
         config = ManagerConfig.load(options.state_dir)
         uvloop.run(_run(options, config, unlock_key, notifier, front))
     except (LogMovedError, _RestartError) as restart:
-        _start_again(restart.unlock_key)
+        _start_again(restart.unlock_key, environment)
     except SwarmError as error:
         log.debug("manager.failed", exc_info=error)
         text = str(error)
@@ -131,7 +134,7 @@ async def _run(
         answering.cancel()
 
 
-def _start_again(unlock_key: bytes | None) -> NoReturn:
+def _start_again(unlock_key: bytes | None, environment: dict[str, str]) -> NoReturn:
     """Re-execute the manager. This keeps the process ID, which the agent monitors."""
     arguments = [argument for argument in sys.orig_argv[1:] if argument != "--unlock"]
     if unlock_key is not None:
@@ -141,4 +144,4 @@ def _start_again(unlock_key: bytes | None) -> NoReturn:
         os.dup2(reader, 0)
         arguments.append("--unlock")
     stderr.drain()
-    os.execv(sys.executable, [sys.executable, *arguments])  # noqa: S606
+    os.execve(sys.executable, [sys.executable, *arguments], environment)  # noqa: S606

@@ -188,6 +188,8 @@ def test_the_plan_knows_the_health_check_of_a_pushed_image(hosts, tmp_path):
     (tmp_path / "compose.yaml").write_text(f"services: {{app: {{image: '{reference}'}}}}")
     plan = run(hosts, tmp_path, "swarm deploy -p checked --dry-run")
     assert "gets traffic once its health check passes" in plan
+    # For the push, the manager has run systemctl, which fails here and reports that if it can.
+    assert hosts.docker("m1", "info", "--format={{.Swarm.Error}}") == ""
 
 
 @pytest.mark.release

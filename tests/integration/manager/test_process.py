@@ -246,6 +246,14 @@ async def test_a_locked_manager_exits_with_its_own_code(process: Process) -> Non
     assert (await process.said()).startswith("READY=1")
 
 
+@pytest.mark.long
+async def test_it_reports_again_after_a_restart_in_place(process: Process) -> None:
+    await process.start()
+    assert (await process.said()).startswith("READY=1")
+    process.process.send_signal(signal.SIGHUP)
+    assert (await process.said()).startswith("READY=1")
+
+
 def test_no_notification_socket_is_needed(tmp_path: Path) -> None:
     Notifier(None).ready("x")
     Notifier(str(tmp_path / "nobody")).ready("x")
