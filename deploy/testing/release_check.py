@@ -133,6 +133,7 @@ def run_stage(record: Path, stage: str, command: str) -> None:
         try:
             status = process.wait()
         except KeyboardInterrupt:
+            print(f"==> {stage}: interrupted, so it has no result", flush=True)
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGINT)  # The tests remove their labs.
             process.wait()
@@ -158,9 +159,19 @@ def summarise(record: Path, stages: Mapping[str, str]) -> bool:
 def main(arguments: Sequence[str], stages: Mapping[str, str] = STAGES) -> int:
     """Return 0 only if every stage has passed."""
     state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
-    parser = argparse.ArgumentParser(prog="make release-check ARGS=", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="release-check",
+        usage="make release-check [ARGS='STAGE... | --summary']",
+        description=__doc__,
+        epilog="The summary lists the stages. The exit status is 0 only once all have passed.",
+    )
     parser.add_argument("stage", nargs="*", help="default: all that have no result yet")
-    parser.add_argument("--record", type=Path, default=state / "overswarm" / f"release-{VERSION}")
+    parser.add_argument(
+        "--record",
+        type=Path,
+        default=state / "overswarm" / f"release-{VERSION}",
+        help="the directory for results and logs (default: %(default)s)",
+    )
     parser.add_argument("--summary", action="store_true", help="only print the results")
     options = parser.parse_args(arguments)
     if unknown := set(options.stage) - stages.keys():
