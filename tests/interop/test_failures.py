@@ -97,12 +97,19 @@ def test_our_agent_restarted(mixed: Mixed, network: str) -> None:
     with mixed.lossless_ping("d1", "wave", target):
         # An engine removes its routes to a node that is silent for about 5 s. So that the speed of
         # this machine does not decide the outcome, the other nodes' failure detectors stand still
-        # while Python starts.
+        # until the new agent gossips.
         with mixed["d1"].paused(), mixed["d2"].paused():
             lab.pause("m1")
             try:
                 lab.kill("w1")
+                log = lab.state.log("w1")
+                starts = log.read_text().count("gossip.started")
                 lab.start("w1")
+                wait_until(
+                    lambda: log.read_text().count("gossip.started") > starts,
+                    seconds=60,
+                    what="the new agent does not gossip",
+                )
             finally:
                 lab.resume("m1")
         assert mixed.address("w1", "rock", network) == target
