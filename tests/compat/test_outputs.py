@@ -26,6 +26,7 @@ from support.lab.releases import (
     V0_9,
     V0_10,
     V0_11,
+    V0_12,
     Release,
 )
 from support.waiting import eventually
@@ -43,6 +44,7 @@ RELEASES = {
     "0.9": V0_9,
     "0.10": V0_10,
     "0.11": V0_11,
+    "0.12": V0_12,
 }
 RECORD = os.environ.get("RECORD", "")
 OUTPUTS = Path(__file__).with_name("outputs")

@@ -256,10 +256,13 @@ def test_bridges_stay_closed_while_the_daemon_and_the_engine_restart(site):
 @pytest.mark.release
 @pytest.mark.distribution
 def test_an_upgrade_closes_the_bridges_and_keeps_allowed_connections(tmp_path):
-    release = releases.Release.extract(releases.V0_10, tmp_path / "release")
-    between = releases.Release.extract(releases.V0_11, tmp_path / "between")
+    commits = {"0.12.0": releases.V0_12, "0.11.0": releases.V0_11, "0.10.0": releases.V0_10}
+    way_back = {
+        version: releases.Release.extract(commit, tmp_path / version)
+        for version, commit in commits.items()
+    }
     with contextlib.ExitStack() as stack:
-        with release.daemons():
+        with way_back["0.10.0"].daemons():
             site = stack.enter_context(new_site("waysup"))
         eventually(lambda: site.connected(site.closed), bool)
         site.add_bridge("held", 7, ports="-p 8500:90")
@@ -289,7 +292,7 @@ def test_an_upgrade_closes_the_bridges_and_keeps_allowed_connections(tmp_path):
 
         releases.upgrade(site.lab, "m1")
         check()
-        for earlier, version in (between, "0.11.0"), (release, "0.10.0"):
+        for version, earlier in way_back.items():
             # A manager goes back one release at a time, after it has reported the previous step.
             releases.downgrade(site.lab, "m1", earlier)
             eventually(reported_version, version)

@@ -12,7 +12,20 @@ from typing import Any, Final
 from swarm.errors import InvalidArgumentError
 
 VARIABLE: Final = "SWARM_OUTPUT"
-_CURRENT: Final = ("", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12")
+_CURRENT: Final = (
+    "",
+    "0.3",
+    "0.4",
+    "0.5",
+    "0.6",
+    "0.7",
+    "0.8",
+    "0.9",
+    "0.10",
+    "0.11",
+    "0.12",
+    "0.13",
+)
 _PROTOCOLS: Final = ("tcp", "udp", "sctp")
 
 
