@@ -17,7 +17,7 @@ from swarm.contract import STICKY_LABEL
 from swarm.docker.jobs import job_size
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.features import Feature
-from swarm.model import NodeAvailability, Service, ServiceSpec, SlotHome, TaskState
+from swarm.model import NodeAvailability, Service, ServiceSpec, SlotHome, Task, TaskState
 from swarm.presence import Presence, meaning_of, presence_of
 from swarm.reports.restore import is_unseen
 from swarm.settings.local_data import is_sticky
@@ -90,28 +90,21 @@ def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str]) ->
     tx.update(replace(cluster, slot_homes=tuple(homes)))
 
 
-def release_slot(
-    tx: Transaction, service: Service, slot: int, node_id: str = "", *, force: bool = False
-) -> None:
-    """Move a sticky slot to ``node_id``, or let it start on any node if that is empty.
-
-    A slot that is running on an available node is released only with ``force``.
-    """
+def check_slot(view: View, service: Service, slot: int) -> None:
+    """Check that a service has a sticky slot with this number."""
     name = service.spec.annotations.name
     if not is_sticky(service.spec):
         raise PreconditionError(f"service {name} is not sticky, so its slots can move already")
-    tasks = tx.tasks.by_slot(service.id, slot)
-    if not tasks and slot not in homes_of(tx, service.spec):
+    if not view.tasks.by_slot(service.id, slot) and slot not in homes_of(view, service.spec):
         raise NotFoundError(f"service {name} has no slot {slot}")
-    if node_id:
-        tx.nodes.require(node_id)
-    for task in tasks:
-        node = tx.nodes.get(task.node_id)
-        if not (is_assigned(task) and is_active(task)) or task.node_id == node_id:
-            continue
+
+
+def check_not_running(view: View, service: Service, slot: int, node_id: str) -> None:
+    """Check that a slot is not running on an available node other than ``node_id``."""
+    for task in _tasks_elsewhere(view, service, slot, node_id):
+        node = view.nodes.get(task.node_id)
         if (
             task.status.state is TaskState.RUNNING
-            and not force
             and node is not None
             and meaning_of(node).runs_tasks
             and not is_unseen(node)
@@ -119,11 +112,34 @@ def release_slot(
             and node.spec.availability is not NodeAvailability.DRAIN
         ):
             raise PreconditionError(
-                f"{name}.{slot} is running with its data on {name_of(node) or node.id}:"
-                " drain that node first, or use --force to leave that data behind"
+                f"{service.spec.annotations.name}.{slot} is running with its data on"
+                f" {name_of(node) or node.id}: drain that node first, or use --force to leave that"
+                " data behind"
             )
+
+
+def release_slot(
+    tx: Transaction, service: Service, slot: int, node_id: str = "", *, force: bool = False
+) -> None:
+    """Move a sticky slot to ``node_id``, or let it start on any node if that is empty.
+
+    A slot that is running on an available node is released only with ``force``.
+    :mod:`manager.scheduler.relocation` judges the new node.
+    """
+    check_slot(tx, service, slot)
+    if node_id:
+        tx.nodes.require(node_id)
+    if not force:
+        check_not_running(tx, service, slot, node_id)
+    for task in _tasks_elsewhere(tx, service, slot, node_id):
         tx.update(replace(task, desired_state=TaskState.SHUTDOWN))
     set_homes(tx, service, {slot: node_id})
+
+
+def _tasks_elsewhere(view: View, service: Service, slot: int, node_id: str) -> list[Task]:
+    tasks = view.tasks.by_slot(service.id, slot)
+    placed = (task for task in tasks if is_assigned(task) and is_active(task))
+    return [task for task in placed if task.node_id != node_id]
 
 
 def _is_in_use(view: View, home: SlotHome) -> bool:

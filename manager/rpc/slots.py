@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
 from manager.clock import Clock
-from manager.cluster.homes import release_slot
+from manager.cluster.homes import MAX_HOMES, check_not_running, check_slot, release_slot
 from manager.cluster.offload import Offloader
 from manager.cluster.successors import follow_successor
 from manager.rpc.access import MAX_REQUEST_ID, Caller
 from manager.rpc.requests import StoreClient, required
 from manager.scheduler.drain import rehearse_drain
 from manager.scheduler.rebalance import Move, plan_moves, start_rebalance
-from manager.store import RepeatedError, Transaction
+from manager.scheduler.relocation import Verdict, judge_release, judge_successor
+from manager.scheduler.storage_users import Replica
+from manager.store import RepeatedError, Transaction, View
 from swarm.api.overswarm.v1 import slots_pb2 as pb
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.identity.ids import new_id
+from swarm.model import Service
 
 
 class Slots:
@@ -38,7 +42,19 @@ class Slots:
             caller = replace(caller, request_id=request.request_id)
 
         def build(tx: Transaction) -> None:
-            release_slot(tx, tx.services.resolve(name), request.slot, node_id, force=request.force)
+            service = tx.services.resolve(name)
+            if node_id and not request.force:
+                check_slot(tx, service, request.slot)
+                together = {
+                    Replica(other.spec.annotations.name, slot)
+                    for other, slot in _resolve(tx, request.together)
+                }
+                verdict = judge_release(tx, [(service, request.slot)], node_id, tx.now, together)
+                if verdict.objections:
+                    raise PreconditionError(
+                        f"{verdict.objections[0]}: choose another node, or use --force"
+                    )
+            release_slot(tx, service, request.slot, node_id, force=request.force)
 
         await self._client.write(caller, build)
         return pb.ReleaseSlotResponse()
@@ -51,6 +67,14 @@ class Slots:
         new = required(request.successor_id, "node ID")
         await self._client.write(caller, partial(follow_successor, name=name, old=old, new=new))
         return pb.FollowSuccessorResponse()
+
+    async def CheckMove(self, request: pb.CheckMoveRequest, caller: Caller) -> pb.CheckMoveResponse:
+        if bool(request.slots) == bool(request.lost_node_id):
+            raise InvalidArgumentError("either slots or a lost node must be provided")
+        view = await self._client.read()
+        judge = partial(_judge, request=request, now=self._now())
+        verdict = await self._offloader.run(judge, view, len(view.tasks))
+        return pb.CheckMoveResponse(objections=verdict.objections, node_ids=verdict.node_ids)
 
     async def Rebalance(self, request: pb.RebalanceRequest, caller: Caller) -> pb.RebalanceResponse:
         name = required(request.service, "service")
@@ -87,3 +111,25 @@ class Slots:
         return pb.ExplainDrainResponse(
             effects=[pb.DrainEffect(**effect._asdict()) for effect in effects]
         )
+
+
+def _judge(view: View, request: pb.CheckMoveRequest, now: int) -> Verdict:
+    if request.lost_node_id:
+        lost_id = required(request.lost_node_id, "node ID")
+        return judge_successor(view, lost_id, required(request.node_id, "node ID"), now)
+    node_id = request.node_id and required(request.node_id, "node ID")
+    slots = _resolve(view, request.slots)
+    for service, slot in slots:
+        check_slot(view, service, slot)
+    verdict = judge_release(view, slots, node_id, now)
+    # The objections come first, because this error recommends --force, which overrides them too.
+    if not (request.force or verdict.objections):
+        for service, slot in slots:
+            check_not_running(view, service, slot, node_id)
+    return verdict
+
+
+def _resolve(view: View, names: Sequence[pb.SlotName]) -> list[tuple[Service, int]]:
+    if len(names) > MAX_HOMES:
+        raise InvalidArgumentError(f"at most {MAX_HOMES} slots can move at once")
+    return [(view.services.resolve(required(name.service, "service")), name.slot) for name in names]

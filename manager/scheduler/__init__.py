@@ -18,6 +18,8 @@ Start with ``scheduler``, then read ``planner``.
 - ``handover``, ``deadlock``: decide when a task stops for its replacement.
 - ``absent_nodes``, ``returns``: the waits for nodes that are away or have just come back.
 - ``rebalance``: selects slots to move to less busy nodes.
+- ``relocation``: judges the moves of sticky and pinned replicas that an operator asks for.
+- ``storage_users``: finds the replicas that write to a node's volumes and host paths.
 - ``runs``: starts and ends the runs of scheduled jobs.
 - ``report``, ``slot_report``: describe a rollout as data, from a plan that is not committed.
 - ``drain``: previews the effects of draining a node.

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 import click
 
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.api.overswarm.v1.slots_pb2 import FollowSuccessorRequest
+from swarm.api.overswarm.v1.slots_pb2 import CheckMoveRequest, FollowSuccessorRequest
 from swarm.client import Client
 from swarm.docker.task_templates import expand_container
 from swarm.errors import NotFoundError, PreconditionError, UnavailableError, UnimplementedError
@@ -23,20 +23,22 @@ from swarm.util.lookup import lookup
 from swarmctl.cli.parsing.completion import complete_nodes
 from swarmctl.cli.parsing.options import flag, pass_client
 from swarmctl.cli.printing.output import print_warning, printable
+from swarmctl.cli.services.move_check import check_move, refuse_or_warn
 from swarmctl.diagnose.nodes import Nodes
 
 
 @click.command()
 @click.argument("lost", shell_complete=complete_nodes)
 @click.argument("successor", metavar="self|SUCCESSOR", shell_complete=complete_nodes)
-@flag("-f, --force", "Move the services even if the successor lacks their data")
+@flag("-f, --force", "Move the services even if the successor would be refused")
 @pass_client
 def replace(client: Client, lost: str, successor: str, force: bool) -> None:
     """Let another node take the place of a lost one.
 
     The lost node's sticky replicas move there, and so do the services that 'swarm deploy' has
     pinned to it. Your own constraints stay as they are. This copies no data: first restore the
-    volumes and the mounted directories on the successor.
+    volumes and the mounted directories on the successor. It is refused if it lacks that data, if a
+    replica cannot run there, or if another one writes to a volume or path of the same name there.
     """
     nodes = client.nodes()
     services = client.services()
@@ -50,14 +52,15 @@ def replace(client: Client, lost: str, successor: str, force: bool) -> None:
         key = service.spec.annotations.name, old
         slots = [home.slot for home in homes if (home.service, home.node_id) == key]
         sources.update(_data_of(service, slots, new))
+    question = CheckMoveRequest(lost_node_id=old, node_id=new.id)
+    objections = list(check_move(client, question).objections)
+    remedies = ["correct that or choose another successor"] if objections else []
     try:
-        _require_data(Nodes(client), new, sources)
+        _require_data(client, new, sources)
     except (PreconditionError, UnavailableError) as error:
-        if not force:
-            raise PreconditionError(
-                f"{error}, so nothing was moved: restore the data there, or use --force"
-            ) from error
-        print_warning(str(error))
+        objections.append(str(error))
+        remedies.append("restore the data there")
+    refuse_or_warn(objections, " and ".join(remedies), force=force)
     for name in sorted(names.difference(service.spec.annotations.name for service in moving)):
         print_warning(f"{name} was removed, so check the successor's data before you recreate it")
     for name in sorted(names):
@@ -138,7 +141,7 @@ def _data_of(service: Service, slots: Sequence[int], node: Node) -> Iterator[str
                 yield mount.source
 
 
-def _require_data(nodes: Nodes, node: Node, sources: Collection[str]) -> None:
+def _require_data(client: Client, node: Node, sources: Collection[str]) -> None:
     """Raise PreconditionError if a node lacks volumes or paths, and warn of the empty ones."""
 
     def ask(question: InventoryQuestion) -> InventoryFacts:
@@ -151,6 +154,7 @@ def _require_data(nodes: Nodes, node: Node, sources: Collection[str]) -> None:
 
     if not sources:
         return
+    nodes = Nodes(client)
     paths = {source: source for source in sources if source.startswith("/")}
     volumes = ask(InventoryQuestion(volumes=tuple(set(sources) - paths.keys()))).volumes
     paths |= {volume.name: volume.mountpoint for volume in volumes if not volume.options}

@@ -16,6 +16,7 @@ from swarmctl.cli.api import Api
 from swarmctl.cli.parsing.completion import complete_nodes
 from swarmctl.cli.parsing.options import flag, list_options, option, pass_api, pass_client
 from swarmctl.cli.printing.output import ListOptions, print_warning, printable
+from swarmctl.cli.services.move_check import check_move, refuse_or_warn
 from swarmctl.cli.services.wait import wait_options, wait_until_converged
 
 _COLUMNS: Final = {"Name": "SLOT", "Node": "NODE", "NodeID": "NODE ID", "Status": "STATUS"}
@@ -66,25 +67,35 @@ def homes(client: Client, names: tuple[str, ...], options: ListOptions) -> None:
 @click.command()
 @click.argument("targets", metavar="SERVICE.SLOT...", nargs=-1, required=True)
 @option("--to", "Node that has the slot's data now", metavar="NODE", shell_complete=complete_nodes)
-@flag("-f, --force", "Release even a running slot; its data stays on the old node")
+@flag("-f, --force", "Release even a running slot, or to a node that would be refused")
 @pass_client
 def release(client: Client, targets: tuple[str, ...], to: str | None, force: bool) -> None:
     """Move sticky replicas to another node.
 
     This copies no data. Copy a replica's volumes first, and name the node that has them with --to.
     Without --to, the replica may start on any node, without its data. Either way, it then stays on
-    its new node.
+    its new node. A node is refused if the replica cannot run there, or if another replica writes
+    to a volume or path of the same name there.
     """
     slots = list(map(_parse_slot, targets))
     node_id = _find_node(client, to) if to else ""
+    names = [slots_pb2.SlotName(service=service, slot=slot) for service, slot in slots]
+    question = slots_pb2.CheckMoveRequest(slots=names, node_id=node_id, force=force)
+    verdict = check_move(client, question)
+    advice = "correct that or choose another node" if to else "add a node or make one suitable"
+    refuse_or_warn(verdict.objections, advice, force=force)
     stored = {(home.service, home.slot): home for home in client.cluster().slot_homes}
-    for target, (service, slot) in zip(targets, slots, strict=True):
+    for target, (service, slot), new_home in zip(targets, slots, verdict.node_ids, strict=True):
         home = stored.get((service, slot))
         if not to and home and home.node_id:
             print_warning(f"the data of {target} stays on {home.hostname or home.node_id}")
-        client.slots.ReleaseSlot(
-            slots_pb2.ReleaseSlotRequest(service=service, slot=slot, node_id=node_id, force=force)
+        if new_home and not to:
+            hostname = _hostnames(client).get(new_home, new_home)
+            print_warning(f"{target} goes to {hostname}, where no other replica uses its volumes")
+        request = slots_pb2.ReleaseSlotRequest(
+            service=service, slot=slot, node_id=new_home, force=force, together=names
         )
+        client.slots.ReleaseSlot(request)
         click.echo(target)
 
 
