@@ -25,6 +25,14 @@ class ContainerLostError(Exception):
         self.reason = reason
 
 
+class SlowStopError(Exception):
+    """Raised when a healthy engine has not completed a container's stop in time."""
+
+    def __init__(self, holdup: Holdup) -> None:
+        super().__init__(holdup.cause)
+        self.holdup = holdup
+
+
 class ResumeAgainError(Exception):
     """Raised to have the task adopted again, as after a restart of the agent."""
 
@@ -118,7 +126,7 @@ class TaskContainer(Protocol):
         ``before_signal`` is called at the last moment, after any wait for the engine.
 
         Raises:
-            ContainerLostError: the engine works, but has not completed the stop in time.
+            SlowStopError: the engine works, but has not completed the stop in time.
         """
 
     async def stop_directly(
@@ -185,8 +193,13 @@ class TaskContainer(Protocol):
             ResumeAgainError: the container must be adopted again.
         """
 
-    def silences(self, *, holdups_only: bool = False) -> AsyncGenerator[Holdup | Outage | None]:
-        """Yield a silence of the runtime repeatedly while it lasts, and None when it is over."""
+    def silences(
+        self, is_monitored: Callable[[], bool] = lambda: False, *, holdups_only: bool = False
+    ) -> AsyncGenerator[Holdup | Outage | None]:
+        """Yield a silence of the runtime repeatedly while it lasts, and None when it is over.
+
+        ``is_monitored`` returns whether an update is monitoring the task, which shortens the wait.
+        """
 
     async def disconnect(self) -> None:
         """Release the resources that keep the container's network alive after it has exited."""

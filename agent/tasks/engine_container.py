@@ -14,7 +14,8 @@ from agent.engines.host import HostEngine
 from agent.lifecycle.supervision import first_of
 from agent.linux.init_process import NULL_SIGNAL
 from agent.runtime.spec import State
-from agent.tasks.container import ContainerLostError, Observed
+from agent.tasks.container import ContainerLostError, Observed, SlowStopError
+from agent.tasks.silence import Holdup, Progress
 from swarm import specs
 from swarm.contract import SHORT_ID, TASK_LABEL
 from swarm.docker.client import EngineError
@@ -131,16 +132,22 @@ class EngineContainer:
                 return
 
     async def _request_stop(self, grace: int) -> None:
-        """Ask the engine to stop the container, and raise ContainerLostError if that hangs."""
+        """Ask the engine to stop the container, and raise SlowStopError if that hangs."""
         before = self._engine.state.value
         request = self._call("POST", "stop", query={"t": str(grace)}, timeout=NO_TIMEOUT)
         if await first_of(request, asyncio.sleep(grace + STOP_TIMEOUT)) == 0:
             return
+        if self._engine.state.value != before:
+            return  # The time was lost in an outage.
         busy = self._engine.busy.get(self._id)
-        is_starting = busy is not None and busy.is_unstarted
-        if self._engine.state.value == before and not is_starting:
-            late = f"the engine has not stopped container {self._id[:SHORT_ID]} in time"
-            raise ContainerLostError(str(busy or late))
+        late = f"the engine has not stopped container {self._id[:SHORT_ID]} in time"
+        holdup = Holdup(
+            progress=Progress.UNSTARTED if busy and busy.is_unstarted else Progress.RUNNING,
+            cause=str(busy or late),
+            is_exit_missed=False,
+            seconds=grace + STOP_TIMEOUT,
+        )
+        raise SlowStopError(holdup)
 
     async def stop_directly(
         self,

@@ -59,7 +59,8 @@ async def guard_silence(service_task: ServiceTask, *, is_leaving: bool = False) 
         ContainerLostError: the task is to be given up.
     """
     is_shown = False
-    async with contextlib.aclosing(service_task.container.silences()) as silences:
+    silences = service_task.container.silences(lambda: service_task.task.is_monitored)
+    async with contextlib.aclosing(silences):
         async for silence in silences:
             last = service_task.holdup
             service_task.holdup = silence if isinstance(silence, Holdup) else None
@@ -69,7 +70,7 @@ async def guard_silence(service_task: ServiceTask, *, is_leaving: bool = False) 
                     service_task.reporter.report_wait("", has_process=True)
                 is_shown = False
             elif isinstance(silence, Outage) or service_task.phase not in STOPPED:
-                decision = decide(_standing(service_task, is_leaving=is_leaving), silence)
+                decision = decide(standing_of(service_task, is_leaving=is_leaving), silence)
                 # A plain wait leaves the status alone, which may show another cause.
                 if is_shown or decision != Decision(Action.WAIT):
                     _act(service_task, decision)
@@ -87,14 +88,19 @@ def _act(service_task: ServiceTask, decision: Decision) -> None:
     )
 
 
-def _standing(service_task: ServiceTask, *, is_leaving: bool) -> Standing:
+def standing_of(service_task: ServiceTask, *, is_leaving: bool = False) -> Standing:
+    """Return the facts about a task that :func:`~agent.tasks.silence.decide` needs."""
+    observed = service_task.container.observed
     neighbours = (other.task for other in service_task.others())
+    is_stray = service_task.phase in {TaskPhase.STRAY, TaskPhase.AWAITING_ENGINE}
     is_replaceable = is_leaving or service_task.is_written_off
     return Standing(
         task=service_task.task,
         state=service_task.reporter.state,
         is_unwanted=is_leaving or service_task.should_stop,
         is_stopping=service_task.phase is TaskPhase.STOPPING,
+        is_unhealthy=observed is not None and observed.unhealthy,
+        is_stray=is_stray and not is_leaving,  # A node that leaves waits for no start either.
         is_late_start_harmless=service_task.may_start_late
         and (is_replaceable or may_start_beside_successor(service_task.task, neighbours)),
         has_managers=service_task.session.phase is SessionPhase.ACTIVE,

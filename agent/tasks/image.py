@@ -172,7 +172,8 @@ class ImageContainer(EngineContainer):
     async def _despite_outages(self, step: _Step, again: _Step) -> None:
         """Run ``step``, and retry with ``again`` whenever an engine outage interrupts it.
 
-        :mod:`agent.tasks.silence` limits the wait for the engine.
+        :mod:`agent.tasks.silence` limits each wait for the engine. It cannot limit the attempts,
+        because an engine that crashes on this request and returns at once is never silent for long.
         """
         for attempt in range(MAX_OUTAGES):
             if attempt == 0:
@@ -279,6 +280,8 @@ class ImageContainer(EngineContainer):
             raise CommandError(f"starting container failed: {reason}", 127) from error
         except SwarmError as error:
             if isinstance(error, UnavailableError) and await self._has_failed_since(before):
+                # There is nothing for silence.decide to weigh: the command may have run, or may run
+                # without its networks, so no task can wait for this start or repeat it.
                 raise ContainerLostError("the container engine failed during the start") from error
             observed = await self.observe()
             if observed is None or not observed.state.over:  # else it ended while being connected
@@ -324,8 +327,10 @@ class ImageContainer(EngineContainer):
         finally:
             self._restarts.end()
 
-    def silences(self, *, holdups_only: bool = False) -> AsyncGenerator[Holdup | Outage | None]:
-        return self._silence.follow(holdups_only=holdups_only)
+    def silences(
+        self, is_monitored: Callable[[], bool] = lambda: False, *, holdups_only: bool = False
+    ) -> AsyncGenerator[Holdup | Outage | None]:
+        return self._silence.follow(is_monitored, holdups_only=holdups_only)
 
     def _expect_restarts(self) -> None:
         if not self._restarts.has_begun and not self._pause_id:

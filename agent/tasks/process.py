@@ -127,6 +127,7 @@ class ProcessContainer:
 
     async def silences(
         self,
+        is_monitored: Callable[[], bool] = lambda: False,  # noqa: ARG002
         *,
         holdups_only: bool = False,  # noqa: ARG002
     ) -> AsyncGenerator[Holdup | Outage | None]:

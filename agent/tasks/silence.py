@@ -9,7 +9,7 @@ A container serves without its engine, so silence alone never ends a running tas
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from agent.tasks.timing import MISSED_EXIT_SECONDS
 from swarm.exit_code import exit_code_matters
@@ -79,6 +79,8 @@ class Standing:
         state: the state that the node has reported.
         is_unwanted: the managers have shut it down, or the node is leaving.
         is_stopping: the node has begun to stop it, for example because it is unhealthy.
+        is_unhealthy: its health check had failed when the engine last described it.
+        is_stray: it has been given up already, or the managers consider it ended.
         is_late_start_harmless: its start hangs, but would harm no other task if it completed.
         has_managers: a manager can be reached to replace it.
         patience: the seconds for which a holdup may delay its replacement.
@@ -88,6 +90,8 @@ class Standing:
     state: TaskState
     is_unwanted: bool
     is_stopping: bool
+    is_unhealthy: bool
+    is_stray: bool
     is_late_start_harmless: bool
     has_managers: bool
     patience: float
@@ -123,10 +127,16 @@ def decide(standing: Standing, silence: Holdup | Outage) -> Decision:
     needs_code = exit_code_matters(task, standing.state, is_monitored=task.is_monitored)
     if isinstance(silence, Outage):
         return _in_outage(standing, silence, needs_code=needs_code and silence.keeps_exit_code)
-    return _in_holdup(standing, silence, needs_code=needs_code)
+    decision = _in_holdup(standing, silence, needs_code=needs_code)
+    if decision.action is Action.GIVE_UP and standing.is_unhealthy and not standing.is_unwanted:
+        return replace(decision, reason=TaskReason.UNHEALTHY)
+    return decision
 
 
 def _in_holdup(standing: Standing, holdup: Holdup, *, needs_code: bool) -> Decision:
+    if standing.is_stray:  # Its replacement may be running, but an unfinished start has no process.
+        action = Action.WAIT if holdup.progress is Progress.UNSTARTED else Action.GIVE_UP
+        return Decision(action, holdup.cause)
     must_stop = standing.is_unwanted or standing.is_stopping
     is_overdue = holdup.seconds >= standing.patience
     can_be_stopped = holdup.progress is not Progress.UNSTARTED or standing.is_late_start_harmless

@@ -27,13 +27,13 @@ POLL: Final = 1.0
 """Seconds between two looks at a container that is held up."""
 
 SEARCH_INTERVAL: Final = 5.0
-"""Replaces ``POLL`` if the container has no process, because each look then lists ``/proc``."""
+"""Seconds between two looks at a held-up container without a process. Each lists ``/proc``."""
 
 NOTICE_SECONDS: Final = 12.0
 """Seconds that an engine gets to report the end of a process. A probe takes less."""
 
 MONITORED_NOTICE_SECONDS: Final = 1.0
-"""The same for a new task of an update, whose monitoring period may be about to end."""
+"""Seconds that an engine gets to report an exit while an update is monitoring the task."""
 
 
 class SilenceWatch:
@@ -47,7 +47,6 @@ class SilenceWatch:
         self._engine = host.engine
         self._watcher = host.engine.watcher
         self._task_id = task.id
-        self._is_monitored = task.is_monitored
         self._container_id = container_id
         self._tracked_id = task.status.container.container_id if task.status.container else ""
         self._endpoints: frozenset[str] = frozenset()
@@ -73,15 +72,21 @@ class SilenceWatch:
             return Progress.RUNNING
         return Progress.EXITED if condition is Condition.ENDED or untracked else Progress.MISSING
 
-    async def follow(self, *, holdups_only: bool = False) -> AsyncGenerator[Holdup | Outage | None]:
-        """Yield a silence repeatedly while it lasts, and None when it is over."""
+    async def follow(
+        self, is_monitored: Callable[[], bool] = lambda: False, *, holdups_only: bool = False
+    ) -> AsyncGenerator[Holdup | Outage | None]:
+        """Yield a silence repeatedly while it lasts, and None when it is over.
+
+        ``is_monitored`` returns whether an update is monitoring the task at this moment.
+        """
         engine = self._engine
         try:
             while True:
                 if holdups_only:
                     await engine.up()
                 if engine.is_up:
-                    await first_of(self._suspicion(), engine.state.until(lambda: not engine.is_up))
+                    suspicion = self._suspicion(is_monitored)
+                    await first_of(suspicion, engine.state.until(lambda: not engine.is_up))
                 is_holdup = engine.is_up or holdups_only
                 describe = self._describe_holdup if is_holdup else self._describe_outage
                 async with contextlib.aclosing(describe()) as silences:
@@ -91,15 +96,15 @@ class SilenceWatch:
         finally:
             self._watcher.forget(self._tracked_id)
 
-    async def _suspicion(self) -> None:
+    async def _suspicion(self, is_monitored: Callable[[], bool]) -> None:
         """Wait until the engine is busy with the container, or should have reported its exit."""
         busy = self._engine.busy
         signs = [busy.wait(self._container_id), self._watcher.found_ended(self._container_id)]
-        if self._is_monitored:
+        if is_monitored():
             signs.append(self._watcher.exited(self._container_id))
         if await first_of(*signs) != 0:
             busy.probe(self._container_id())
-            seconds = MONITORED_NOTICE_SECONDS if self._is_monitored else NOTICE_SECONDS
+            seconds = MONITORED_NOTICE_SECONDS if is_monitored() else NOTICE_SECONDS
             await first_of(busy.wait(self._container_id), asyncio.sleep(seconds))
 
     async def _describe_outage(self) -> AsyncGenerator[Holdup | Outage]:

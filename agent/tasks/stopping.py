@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 import structlog
@@ -12,10 +13,10 @@ import structlog
 from agent.lifecycle.supervision import first_of
 from agent.networks import Stage
 from agent.runtime.spec import State
-from agent.tasks.container import ContainerLostError, ResumeAgainError
-from agent.tasks.guards import guard_silence
+from agent.tasks.container import ContainerLostError, ResumeAgainError, SlowStopError
+from agent.tasks.guards import guard_silence, standing_of
 from agent.tasks.phase import STOPPED, TaskPhase
-from agent.tasks.silence import Holdup
+from agent.tasks.silence import Action, Holdup, decide
 from agent.tasks.status import unhealthy_error
 from agent.tasks.task import ServiceTask
 from swarm.errors import SwarmError
@@ -38,7 +39,7 @@ async def stop(service_task: ServiceTask, *, has_engine: bool = True) -> str:
     refusal = ""
     for _ in range(STOP_ATTEMPTS if has_engine else 0):
         try:
-            await service_task.stop_signal.stop(service_task.container, _grace(service_task))
+            await _stop_with_engine(service_task)
         except SwarmError as error:
             log.warning("task.leftover", task=service_task.task.id, reason=str(error))
             refusal = str(error)
@@ -50,6 +51,17 @@ async def stop(service_task: ServiceTask, *, has_engine: bool = True) -> str:
         ):
             return refusal
     return refusal or "the container was killed and disconnected, but has not exited yet"
+
+
+async def _stop_with_engine(service_task: ServiceTask) -> None:
+    """Ask the engine for the stop until it completes. Raise ContainerLostError to give that up."""
+    while True:
+        try:
+            return await service_task.stop_signal.stop(service_task.container, _grace(service_task))
+        except SlowStopError as slow:
+            decision = decide(replace(standing_of(service_task), is_stopping=True), slow.holdup)
+            if decision.action is Action.GIVE_UP:
+                raise ContainerLostError(decision.text, decision.reason) from slow
 
 
 def _grace(service_task: ServiceTask) -> float:
@@ -97,7 +109,7 @@ async def end_unstarted(service_task: ServiceTask, state: TaskState, err: str = 
 async def give_up(service_task: ServiceTask, lost: ContainerLostError) -> None:
     """End a task without its engine, so that it is replaced like one on a node that is down.
 
-    No restart attempt is used up, unless its health check has failed or the error says so.
+    No restart attempt is used up, unless the error's reason says so.
     """
     reason = str(lost)
     log.warning("task.lost", task=service_task.task.id, reason=reason)
@@ -110,8 +122,7 @@ async def give_up(service_task: ServiceTask, lost: ContainerLostError) -> None:
     service_task.backend.withdraw()
     observed = service_task.container.observed
     why = lost.reason
-    if service_task.holdup and observed and observed.unhealthy and not service_task.should_stop:
-        why = TaskReason.UNHEALTHY
+    if why is TaskReason.UNHEALTHY and observed is not None:
         reason = unhealthy_error(observed, f"{observed.health_output}\n{reason}".strip())
     has_failed = why in {TaskReason.UNHEALTHY, TaskReason.RUN_FAILED}
     state = TaskState.FAILED if has_failed else TaskState.SHUTDOWN
@@ -141,8 +152,9 @@ async def stop_held_up_stray(service_task: ServiceTask) -> None:
         async for holdup in holdups:
             service_task.holdup = holdup if isinstance(holdup, Holdup) else None
             service_task.changes.notify()
-            may_run = service_task.phase is TaskPhase.STRAY and not service_task.may_start_late
-            if holdup is not None and may_run:
+            if holdup is None or service_task.phase in STOPPED:
+                continue
+            if decide(standing_of(service_task), holdup).action is Action.GIVE_UP:
                 await _stop_stray_directly(service_task)
 
 

@@ -716,10 +716,24 @@ async def test_the_exit_of_a_monitored_task_needs_no_periodic_look(engine, image
     monkeypatch.setattr("agent.tasks.silence_watch.NOTICE_SECONDS", 10**9)
     monkeypatch.setattr("agent.tasks.silence_watch.MONITORED_NOTICE_SECONDS", 0.001)
     await images.engine.up()
-    watch, process = SilenceWatch(images, replace(task(), is_monitored=True), str), await cat()
+    watch, process = SilenceWatch(images, task(), str), await cat()
     await watch.note_run(Path("/"), process.pid)
     await process.communicate(b"\n")
-    async with contextlib.aclosing(watch.follow()) as silences:
+    async with contextlib.aclosing(watch.follow(lambda: True)) as silences:
+        assert (await anext(silences)).has_ended
+
+
+async def test_the_short_notice_ends_with_the_monitoring(engine, images, monkeypatch):
+    monkeypatch.setattr("agent.tasks.silence_watch.NOTICE_SECONDS", 0.001)
+    monkeypatch.setattr("agent.tasks.silence_watch.MONITORED_NOTICE_SECONDS", 10**9)
+    await images.engine.up()
+    watch = SilenceWatch(images, replace(task(), is_monitored=True), str)
+    process = await cat()
+    await watch.note_run(Path("/"), process.pid)
+    await process.communicate(b"\n")
+    answers = [True]
+    following = watch.follow(lambda: bool(answers and answers.pop()))
+    async with asyncio.timeout(30), contextlib.aclosing(following) as silences:
         assert (await anext(silences)).has_ended
 
 

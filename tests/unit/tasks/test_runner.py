@@ -25,10 +25,11 @@ from agent.runtime.spec import CommandError, Container, ContainerSpec, State
 from agent.session.events import SessionPhase
 from agent.status import StandaloneStatus
 from agent.tasks import stop_signal
-from agent.tasks.container import ContainerLostError, Observed
+from agent.tasks.container import ContainerLostError, Observed, SlowStopError
 from agent.tasks.host import ImageHost
 from agent.tasks.process import ProcessContainer
 from agent.tasks.runner import CLEANUP_SECONDS, QUIET_CLEANUP_ROUNDS, TaskRunner
+from agent.tasks.silence import Holdup, Progress
 from agent.tasks.spec import spec_digest, workload_id
 from agent.tasks.start_limiter import StartLimiter
 from agent.tasks.task import ServiceTask
@@ -965,6 +966,26 @@ async def test_the_stop_grace_period_does_not_prolong_draining(
         world.assign(task(desired_state=TaskState.SHUTDOWN))
         await world.reached("SHUTDOWN")
         assert world.runtime.graces == [3600.0]
+
+
+@pytest.mark.parametrize("progress", [Progress.RUNNING, Progress.UNSTARTED])
+async def test_a_slow_stop_is_given_up_unless_the_start_hangs(world, monkeypatch, progress):
+    stop, asked = ProcessContainer.stop, []
+
+    async def be_slow_once(container, *arguments):
+        asked.append(container)
+        if len(asked) == 1:
+            holdup = Holdup(progress=progress, cause="too slow", is_exit_missed=False, seconds=99)
+            raise SlowStopError(holdup)
+        await stop(container, *arguments)
+
+    monkeypatch.setattr(ProcessContainer, "stop", be_slow_once)
+    async with world.start():
+        world.assign(task())
+        await world.reached("RUNNING")
+        world.assign(task(desired_state=TaskState.SHUTDOWN))
+        await world.reached("SHUTDOWN")
+        assert ("too slow" in world.session.log[-1].err) == (progress is Progress.RUNNING)
 
 
 async def test_an_unhealthy_task_drains_before_it_is_stopped(

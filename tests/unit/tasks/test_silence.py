@@ -21,7 +21,8 @@ RUN = frozenset({"endpoint of the ended run"})
 
 def standing(state=TaskState.RUNNING, *, policy=None, task=None, **facts):
     spec = make_spec("web", revision=Revision(**policy or {})).task
-    defaults = dict.fromkeys(("is_unwanted", "is_stopping", "is_late_start_harmless"), False)
+    flags = "is_unwanted", "is_stopping", "is_unhealthy", "is_stray", "is_late_start_harmless"
+    defaults = dict.fromkeys(flags, False)
     return Standing(
         task=Task(spec=spec, status=TaskStatus(state=state), **task or {}),
         state=state,
@@ -41,7 +42,10 @@ TASKS = {
     "unwanted": standing(is_unwanted=True),
     "unwanted job": standing(is_unwanted=True, task={"job_iteration": Version(index=1)}),
     "unwanted, harmless": standing(is_unwanted=True, is_late_start_harmless=True),
-    "unhealthy": standing(is_stopping=True),
+    "unhealthy": standing(is_stopping=True, is_unhealthy=True),
+    "unhealthy, unwanted": standing(is_unwanted=True, is_unhealthy=True),
+    "abandoned": standing(is_stopping=True),
+    "stray": standing(is_stray=True, is_late_start_harmless=True),
     "without managers": standing(has_managers=False),
 }
 NEED_THEIR_CODE = ("starting", "job", "on-failure", "never restarted", "max_attempts", "monitored")
@@ -72,7 +76,13 @@ TABLE = [
     ("unwanted", busy(RUNNING, PATIENCE - 1), WAIT),
     ("unwanted", busy(RUNNING, PATIENCE), LOST),
     ("unwanted job", busy(EXITED, PATIENCE), LOST),
-    ("unhealthy", busy(RUNNING, PATIENCE), LOST),
+    ("abandoned", busy(RUNNING, PATIENCE), LOST),
+    ("unhealthy", busy(RUNNING, PATIENCE - 1), WAIT),
+    ("unhealthy", busy(RUNNING, PATIENCE), (Action.GIVE_UP, TaskReason.UNHEALTHY)),
+    ("unhealthy, unwanted", busy(RUNNING, PATIENCE), LOST),
+    ("stray", busy(RUNNING, 0), LOST),
+    ("stray", busy(EXITED, 0), LOST),
+    ("stray", busy(UNSTARTED, HOUR), WAIT),
     ("unwanted", busy(UNSTARTED, HOUR), WAIT),
     ("unwanted, harmless", busy(UNSTARTED, PATIENCE), LOST),
     ("server", missed(PATIENCE), REPLACE),
