@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -29,23 +30,35 @@ def schedule(docker: Docker, dockerd: Dockerd, config: Config) -> None:
     """Create the unit, unless this dockerd has one. Raises HostError."""
     if not dockerd.unit:
         raise HostError("dockerd is not run by systemd")
-    unit = f"swarm-live-restore-{dockerd.pid}.service"
+    directory = Path(f"/run/swarm-live-restore-{dockerd.pid}")
+    unit = f"{directory.name}.service"
     if subprocess.run(["systemctl", "-q", "is-active", unit], check=False).returncode == 0:
         return
     # The usual path leads to the engine whether or not the daemon has replaced it by then.
     socket = DEFAULT_SOCKET if docker.is_own_socket(MOVED_SOCKET) else docker.path.absolute()
     words = (sys.executable, "-P", "-m", __name__, str(dockerd.pid), config.path, str(socket))
+    # The paths stay out of the unit. systemd would expand a "$" in them, and version 252 forgets a
+    # command with the prefix ":", which prevents that, at its next daemon-reload.
+    script = directory / "stop"
+    try:
+        directory.mkdir(mode=0o700, exist_ok=True)
+        script.write_bytes(os.fsencode(f"exec {shlex.join(words)}\n"))
+    except OSError as error:
+        raise HostError(f"cannot write {script}: {error.strerror}") from error
     properties = (
         "Description=Turn off the live-restore of 'swarm migrate' before Docker stops",
         "RemainAfterExit=yes",
         f"After={dockerd.unit}",
         f"PartOf={dockerd.unit}",
-        f"ExecStop=-:{shlex.join(words)}",
+        f"RuntimeDirectory={directory.name}",
+        "RuntimeDirectoryMode=0700",
+        f"ExecStop=-/bin/sh {script}",
     )
     command = ["systemd-run", "--collect", f"--unit={unit}"]
     command += [*(f"--property={text}" for text in properties), "true"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     if result.returncode:
+        shutil.rmtree(directory, ignore_errors=True)
         raise HostError(result.stderr.strip())
 
 

@@ -111,12 +111,19 @@ def parse_environment(text: str) -> dict[str, str]:
 
 
 def expand(words: Sequence[str], variables: Mapping[str, str]) -> Iterator[str]:
-    """Substitute variables as systemd does: ``$NAME`` is split into words, ``${NAME}`` is not."""
+    """Substitute variables as systemd does: ``$NAME`` is split into words, ``${NAME}`` is not.
+
+    ``$$`` stands for a dollar sign.
+    """
+
+    def substitute(match: re.Match[str]) -> str:
+        return variables.get(match[1], "") if match[1] else "$"
+
     for word in words:
         if re.fullmatch(r"\$\w+", word):
             yield from _split(variables.get(word[1:], ""))
         else:
-            yield re.sub(r"\$\{(\w+)\}", lambda match: variables.get(match[1], ""), word)
+            yield re.sub(r"\$\$|\$\{(\w+)\}", substitute, word)
 
 
 def _with_quoting(shown: str, files: Sequence[str]) -> list[str]:
@@ -124,8 +131,9 @@ def _with_quoting(shown: str, files: Sequence[str]) -> list[str]:
     for path in reversed(files):
         text = _read(Path(path)).replace("\\\n", " ")
         for line in re.findall(r"(?m)^\s*ExecStart *= *[-+!:]*(.+)", text):
-            if " ".join(_split(line)) == shown:
-                return _split(line)
+            words = _split(line.replace("%%", "%"))
+            if " ".join(words) == shown:
+                return words
     return shown.split()
 
 

@@ -126,8 +126,12 @@ def test_the_printed_steps_move_the_port_and_the_manual_moves_it_back(host, is_l
 
 @pytest.mark.parametrize("setup", ["flags"])
 def test_a_manager_with_autolock_migrates_moves_its_port_and_reboots(host):
-    """This flag is lost in a reload, so live-restore stays on with any version of Docker."""
-    host.run(f"sed -i 's/--tlsverify/& --max-concurrent-uploads=2/' {DROP_IN}")
+    """The uploads' flag is lost in a reload, so live-restore stays on with any Docker."""
+    config = "/etc/docker/a ${b} %n.json"
+    host.run(f"install -Dm644 /dev/stdin '{config}'", b"{}")
+    escaped = config.replace("$", "$$").replace("%", "%%")
+    flags = f'--max-concurrent-uploads=2 --config-file "{escaped}"'
+    host.run(f"sed -i 's|--tlsverify|& {flags}|' {DROP_IN}")
     host.run("systemctl daemon-reload; systemctl restart docker")
     host.until("docker swarm update --autolock; docker swarm unlock-key -q > key")
     script = 'trap "sleep $1; echo clean >> /data/$0; exit" INT; while :; do sleep 1; done'
@@ -147,10 +151,11 @@ def test_a_manager_with_autolock_migrates_moves_its_port_and_reboots(host):
     as_deployed = "--stop-grace-period 1m --label overswarm.health=patient"
     host.run(f"docker service create -q --no-resolve-image {as_deployed} {options} new 12")
 
+    host.run("systemctl daemon-reload")
     shut_down(host)
     boot(host)
     assert host.run("cat task alone new").split() == 3 * ["clean"]
-    assert "live-restore" not in host.attempt(f"cat {CONFIG}").stdout
+    assert host.run(f"cat '{config}'") == "{}"
     host.until("docker ps --format '{{.Names}}'", "alone")
     host.run("swarm unlock < key; swarm node wait")
     check_port(host, 2)

@@ -12,6 +12,11 @@ def test_variables_are_read_and_expanded_as_by_systemd():
     assert list(expand(words, parse_environment(text))) == expected
 
 
+def test_a_doubled_dollar_sign_is_text():
+    words = ["$$A", "/a$${A}/$$${A}", "/b$A"]
+    assert list(expand(words, {"A": "$$"})) == ["$A", "/a${A}/$$$", "/b$A"]
+
+
 def test_a_flag_is_removed_in_every_spelling():
     words = ["-H", "a", "-Hb", "--host-gateway-ip", "c", "--host", "d", "--host=e", "-D"]
     assert without_flag(words, "host") == ["--host-gateway-ip", "c", "-D"]
