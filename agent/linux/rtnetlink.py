@@ -434,11 +434,22 @@ def delete_route(
     via: IPAddress | None = None,
     kind: int = RTN_UNICAST,
     table: int = RT_TABLE_MAIN,
+    metric: int = 0,
     tos: int = 0,
 ) -> Message:
-    """Delete the route that :func:`put_route` adds with the same arguments."""
+    """Delete the route that :func:`put_route` adds with the same arguments.
+
+    Without a ``metric``, it deletes the matching route that has the lowest one.
+    """
     put = put_route(
-        target, protocol=protocol, index=index, via=via, kind=kind, table=table, tos=tos
+        target,
+        protocol=protocol,
+        index=index,
+        via=via,
+        kind=kind,
+        table=table,
+        metric=metric,
+        tos=tos,
     )
     return Message(DELROUTE, 0, put.body, accepted=NOT_FOUND)
 
@@ -608,6 +619,7 @@ class RouteEntry(NamedTuple):
         ifindex: the index of the outgoing link, or 0 if there is none. For a multipath route, this
             is the link of the first next hop.
         direct: whether the destination is reachable without a gateway.
+        metric: among the routes to one target, the lowest metric wins.
     """
 
     target: IPNetwork
@@ -617,6 +629,7 @@ class RouteEntry(NamedTuple):
     protocol: int
     table: int = RT_TABLE_MAIN
     direct: bool = False
+    metric: int = 0
 
 
 class NeighbourEntry(NamedTuple):
@@ -862,6 +875,7 @@ def parse_route(body: bytes) -> RouteEntry:
         protocol=protocol,
         table=to_int(attrs.get(_RTA_TABLE)) or table,
         direct=bool(index) and not via and _RTA_VIA not in attrs,
+        metric=to_int(attrs.get(_RTA_PRIORITY)),
     )
 
 

@@ -57,6 +57,13 @@ cover. Each prefix length has its own table, and the rules emulate a single tabl
 prefix wins, and the container's own route wins a tie.
 """
 
+REPLY_METRIC: Final = 2**31 - 1
+"""Metric of the default route for replies to the routing mesh's clients.
+
+Programs such as strongSwan ignore the routing rules, and take the default route with the lowest
+metric in any table for their way out. This is the highest one that also fits a signed integer.
+"""
+
 _RTPROT_KERNEL = 2
 _RTA_PREFSRC = 7
 
@@ -146,12 +153,8 @@ def configure(wanted: ContainerInterface, *, is_new: bool) -> None:
         ):
             requests += _route_requests(routes, entries, protocol, index, metric)
         for source, via in wanted.reply_routes:
-            default = ipaddress.ip_network((bytes(len(source.packed)), 0))
-            route = partial(put_route, protocol=MESH_PROTOCOL, index=index, table=REPLY_TABLE)
-            requests += [
-                route(default, via=via, onlink=via.version == 4),  # A task's rules may hide `via`.
-                *_reply_rule_requests(netlink, wanted, source),
-            ]
+            requests += _reply_route_requests(netlink, index, via)
+            requests += _reply_rule_requests(netlink, wanted, source)
         if link.up:  # An existing link may have outdated addresses.
             own = (address for link_index, address in netlink.addresses() if link_index == index)
             requests += [delete_address(index, address) for address in wanted.outdated(own)]
@@ -211,6 +214,38 @@ def _has_rules(
     )
 
 
+def _reply_route_requests(netlink: RouteSocket, index: int, via: IPAddress) -> list[Message]:
+    """Return the requests that make ``via`` the next hop of the reply table's best default route.
+
+    It is added first, so that replies have a route throughout.
+    """
+    default = ipaddress.ip_network((bytes(len(via.packed)), 0))
+    existing = [
+        route
+        for route in netlink.routes(via.version)
+        if (route.table, route.target) == (REPLY_TABLE, default)
+    ]
+    requests = []
+    if (index, via, REPLY_METRIC) not in {(old.ifindex, old.via, old.metric) for old in existing}:
+        put = partial(put_route, protocol=MESH_PROTOCOL, table=REPLY_TABLE, metric=REPLY_METRIC)
+        # Without `onlink`, a task's rules could hide the next hop.
+        requests.append(put(default, index=index, via=via, onlink=via.version == 4))
+    requests += [
+        delete_route(
+            default,
+            protocol=old.protocol,
+            index=old.ifindex if old.kind == RTN_UNICAST else None,
+            via=old.via,
+            kind=old.kind,
+            table=REPLY_TABLE,
+            metric=old.metric,
+        )
+        for old in existing
+        if old.metric < REPLY_METRIC
+    ]
+    return requests
+
+
 def _reply_rule_requests(
     netlink: RouteSocket, wanted: ContainerInterface, source: IPAddress
 ) -> list[Message]:
@@ -227,15 +262,13 @@ def _reply_rule_requests(
 def _reply_routes(
     netlink: RouteSocket, wanted: ContainerInterface, index: int
 ) -> frozenset[tuple[IPAddress, IPAddress]]:
-    """Return the wanted reply routes whose route exists, and whose rules are in place."""
-    existing = set()
-    for source, via in wanted.reply_routes:
-        if _reply_rule_requests(netlink, wanted, source):
-            continue
-        for route in netlink.routes(source.version):
-            if route.table == REPLY_TABLE and route.ifindex == index and route.via == via:
-                existing.add((source, via))
-    return frozenset(existing)
+    """Return the wanted reply routes whose route and rules are in place."""
+    return frozenset(
+        (source, via)
+        for source, via in wanted.reply_routes
+        if not _reply_route_requests(netlink, index, via)
+        and not _reply_rule_requests(netlink, wanted, source)
+    )
 
 
 def _mesh_table(wanted: ContainerInterface) -> Table:

@@ -113,7 +113,13 @@ def test_addresses_routes_rules_and_neighbours(
     rule = Rule(
         version=own.version, table=28534, priority=84, mark=0x10000, mask=0xFFFF0000, source=own.ip
     )
-    route: dict[str, Any] = {"protocol": 84, "index": both.a, "via": via, "table": 28534}
+    route: dict[str, Any] = {
+        "protocol": 84,
+        "index": both.a,
+        "via": via,
+        "table": 28534,
+        "metric": 7,
+    }
 
     def seen() -> list[tuple[Any, ...]]:
         return [
@@ -149,7 +155,7 @@ def test_addresses_routes_rules_and_neighbours(
         (hop, MAC),
     ]
     assert rule in both.ours.rules(own.version)
-    assert (subnet, both.a, via, 1, 84, 28534, False) in both.ours.routes(own.version)
+    assert (subnet, both.a, via, 1, 84, 28534, False, 7) in both.ours.routes(own.version)
     both.ours.request(
         rtnetlink.delete_neighbour(both.a, via),
         rtnetlink.delete_rule(rule),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 
 import pytest
@@ -74,6 +75,42 @@ def test_only_replies_escape_the_tasks_rules(site):
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
                 answer = site.task.call(service_traffic.ask_bound, kind, source, far, 2020)
                 assert answer == f"vpn {seen}", rule
+
+
+def default_routes(task, version):
+    """Return the default routes of all tables as (metric, device, table), best first."""
+    routes = json.loads(task.sh(f"ip -j -{version} route show default table all"))
+    return sorted((each.get("metric", 0), each.get("dev"), each.get("table")) for each in routes)
+
+
+def test_the_reply_route_is_the_worst_default_route_of_all_tables(site):
+    """Programs such as strongSwan take the best one for their way out."""
+    for hop in ("10.77.0.2", "fd77::2"):
+        site.task.sh(f"ip route add default via {hop} metric 1000000")
+    for version in (4, 6):
+        *others, last = default_routes(site.task, version)
+        assert last[1:] == ("eth0", "6007")
+        assert 1000000 == others[-1][0] < last[0]
+
+
+def test_a_better_route_in_the_reply_table_is_removed(site):
+    before = [default_routes(site.task, version) for version in (4, 6)]
+    earlier_release = (
+        "ip route add default via 10.0.1.1 dev eth0 onlink proto 84 table 6007;"
+        "ip -6 route add default via fe80::1 dev eth0 proto 84 table 6007"
+    )
+    for change in (
+        earlier_release,  # after a downgrade
+        f"ip route flush table 6007; ip -6 route flush table 6007; {earlier_release}",
+        "ip route replace default dev tun0 table 6007",
+        "ip -6 route replace default via fd77::2 table 6007",
+        "ip route add blackhole default table 6007; ip -6 route add prohibit default table 6007",
+    ):
+        site.task.sh(change)
+        site.plane.check()
+        assert [default_routes(site.task, version) for version in (4, 6)] == before, change
+        assert site.plane.check().drift == 0
+        site.assert_answers("task")
 
 
 def test_a_port_is_passed_on_to_another_machine(site):
