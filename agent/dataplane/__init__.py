@@ -37,7 +37,7 @@ joins these devices in a bridge (:mod:`agent.dataplane.plan.fabric`).
   access, forwarding, the routing mesh's link and the underlay.
 - ``kernel`` manages the routers' namespaces, executes plans, keeps :mod:`agent.fastpath` up to
   date, and checks the host's features.
-- ``drivers`` configure container interfaces, bridges, IPsec, forwarding, iptables and firewalld.
+- ``drivers`` configure container interfaces, bridges, IPsec, iptables and firewalld.
 - ``watch`` receives the kernel's change notifications.
 
 See ``docs/internals/dataplane.md`` for details.

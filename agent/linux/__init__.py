@@ -5,6 +5,7 @@
 - :mod:`~agent.linux.conntrack`: tracked connections.
 - :mod:`~agent.linux.subscription` and :mod:`~agent.linux.addresses`: change notifications.
 - :mod:`~agent.linux.sysctl` and :mod:`~agent.linux.ethtool`: sysctls and checksum offload.
+- :mod:`~agent.linux.forwarding`: IP forwarding, and the value that marks it as the agent's.
 - :mod:`~agent.linux.descriptors`: file descriptor limits.
 - :mod:`~agent.linux.privileges`: what the kernel forbids, for example in a user namespace.
 - :mod:`~agent.linux.sockets`: listening sockets.

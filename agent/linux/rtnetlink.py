@@ -72,6 +72,10 @@ NEWRULE = 32
 DELRULE = 33
 _GETRULE = 34
 _SETNEIGHTBL = 67
+_GETNETCONF = 82
+NETCONF_IFINDEX = 1
+NETCONF_FORWARDING = 2
+_NETCONF_ALL = 0xFFFF_FFFF
 
 _IFF_UP: Final = 1
 _IFLA_ADDRESS = 1
@@ -761,6 +765,20 @@ class RouteSocket(NetlinkSocket):
         """Return the routing rules of an IP version."""
         request = Message(_GETRULE, 0, _RTMSG.pack(FAMILY[version], 0, 0, 0, 0, 0, 0, 0, 0))
         return [parse_rule(body) for body in self._dump_family(request)]
+
+    def forwarding(self, version: int) -> int:
+        """Return the sysctl ``conf/all/forwarding``, or 0 if the kernel lacks that IP version.
+
+        Unlike a read in ``/proc``, this does not take longer with each namespace on the host.
+        """
+        request = bytes((FAMILY[version], 0, 0, 0)) + attribute(NETCONF_IFINDEX, _NETCONF_ALL)
+        try:
+            body = self.get(Message(_GETNETCONF, 0, request)) or b""
+        except NetlinkError as error:
+            if error.number != errno.EOPNOTSUPP:
+                raise
+            return 0
+        return to_int(attributes(body, 4).get(NETCONF_FORWARDING))
 
     def _dump_family(self, request: Message) -> list[bytes]:
         """Run a dump request, and keep only the replies of the requested address family.

@@ -14,7 +14,8 @@ from typing import Final
 
 import structlog
 
-from agent.linux.rtnetlink import loopback_up
+from agent.linux import forwarding
+from agent.linux.rtnetlink import RouteSocket, loopback_up
 from agent.runtime import oci
 from agent.runtime.bundle import (
     NOT_EXECUTABLE,
@@ -231,8 +232,9 @@ class Runtime:
 
     def _create_namespace(self, name: str) -> None:
         self._namespaces.create(name)
-        with in_netns(self._namespaces.path(name)):
+        with in_netns(self._namespaces.path(name)), RouteSocket() as netlink:
             loopback_up()
+            forwarding.replace_inherited_marker(netlink)
 
     async def set_addresses(self, reference: str, addresses: Iterable[str]) -> None:
         """Put the container's own addresses into its hosts file."""

@@ -14,13 +14,14 @@ from agent.dataplane.names import MESH_PROTOCOL, OPTIONS_PROTOCOL, ROUTE_PROTOCO
 from agent.dataplane.plan import mesh_task_rules, reply_rules
 from agent.dataplane.plan.objects import ContainerInterface, ContainerRoutes
 from agent.dataplane.plan.reply_rules import REPLY_TABLE
-from agent.linux import privileges
+from agent.linux import forwarding, privileges
 from agent.linux.empty_namespaces import empty_namespaces
 from agent.linux.netlink import Message, attribute
 from agent.linux.rtnetlink import (
     LOOPBACK,
     NUD_PERMANENT,
     RT_TABLE_MAIN,
+    RTN_UNICAST,
     Link,
     RouteEntry,
     RouteSocket,
@@ -132,6 +133,8 @@ def configure(wanted: ContainerInterface, *, is_new: bool) -> None:
             link = netlink.link(wanted.name) or link
         if wanted.ipv6 and not (tuning.enable_ipv6(wanted, link) if is_new else link.ipv6):
             wanted = wanted.without_ipv6()
+        if is_new:
+            forwarding.replace_inherited_marker(netlink)
         if is_new and wanted.is_routed:
             tuning.tune_for_router(wanted, link, netlink)
         requests = [set_link(LOOPBACK, up=True), set_link(index, up=True)]

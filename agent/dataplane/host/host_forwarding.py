@@ -1,7 +1,7 @@
 """Lets the host forward container traffic alongside its other firewalls.
 
 Whether the host routes for others must not depend on the agent. If forwarding is off, the agent
-turns it on with a value of its own (:data:`~agent.dataplane.drivers.forwarding.RESTRICTED`), and
+turns it on with a value of its own (:data:`~agent.linux.forwarding.RESTRICTED`), and
 drops all forwarded packets except ours. Once the operator, Docker or another program writes 1, the
 table goes away, and the host is as it would be had they come first.
 
@@ -18,7 +18,6 @@ from pathlib import Path
 import structlog
 
 from agent.dataplane.drivers import firewalld, iptables
-from agent.dataplane.drivers.forwarding import SYSCTLS
 from agent.dataplane.host import compat_forwarding
 from agent.dataplane.host.bridge_isolation import BridgeIsolation
 from agent.dataplane.host.compat_forwarding import InheritedClosure
@@ -35,6 +34,7 @@ from agent.dataplane.plan.objects import (
     TrustedInterface,
     keyed,
 )
+from agent.linux.forwarding import SYSCTLS
 from swarm.errors import SwarmError
 from swarm.linux.interface_names import is_guest_interface
 from swarm.reports.problems import Problem

@@ -17,7 +17,6 @@ from agent.dataplane.drivers import (
     container,
     docker_isolation,
     firewalld,
-    forwarding,
     ipsec,
     iptables,
     unmanaged,
@@ -33,7 +32,7 @@ from agent.dataplane.names import (
 )
 from agent.dataplane.plan import firewall, objects
 from agent.dataplane.plan.objects import Operation, Put
-from agent.linux import ethtool, rtnetlink
+from agent.linux import ethtool, forwarding, rtnetlink
 from agent.linux.netlink import Message, NetlinkError
 from agent.linux.rtnetlink import LOOPBACK, NTF_EXT_LEARNED, NUD_NOARP, RouteSocket
 from agent.linux.sysctl import IpSysctls

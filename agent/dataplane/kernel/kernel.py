@@ -15,7 +15,6 @@ from agent.dataplane.drivers import (
     esp_socket,
     firewalld,
     foreign_tunnels,
-    forwarding,
     host_routes,
     ipsec,
     iptables,
@@ -56,7 +55,7 @@ from agent.dataplane.plan.tunnel_rules import ForeignTunnel
 from agent.dataplane.watch.monitor import Monitor, Notifications, Topic
 from agent.fastpath import UPLINK, FastPath, Interfaces, tracking
 from agent.fastpath.underlay import is_ethernet
-from agent.linux import conntrack, ethtool, privileges
+from agent.linux import conntrack, ethtool, forwarding, privileges
 from agent.linux.netlink import NetlinkError
 from agent.linux.rtnetlink import LOOPBACK, Link, RouteSocket, delete_link_group, loopback_up
 from agent.nft.table import delete_commands

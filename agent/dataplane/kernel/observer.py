@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from agent.dataplane.drivers import container, firewalld, forwarding, ipsec, iptables, unmanaged
+from agent.dataplane.drivers import container, firewalld, ipsec, iptables, unmanaged
 from agent.dataplane.names import (
     BRIDGE,
     BRIDGES_TABLE,
@@ -38,7 +38,7 @@ from agent.dataplane.plan.objects import (
     ScopeState,
     keyed,
 )
-from agent.linux import ethtool
+from agent.linux import ethtool, forwarding
 from agent.linux.rtnetlink import (
     NUD_NOARP,
     NUD_PERMANENT,

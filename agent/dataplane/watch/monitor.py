@@ -92,8 +92,6 @@ THREAD_NAME: Final = "swarm-dataplane"
 
 _NEWGEN = 10 << 8 | 15
 _GEN_PROC_NAME = 3
-_NETCONF_IFINDEX = 1
-_NETCONF_FORWARDING = 2
 _IFLA_EVENT = 44
 _IFLA_EVENT_FEATURES = 2
 _INGRESS_PARENT: Final = 0xFFFF_FFF1  # TC_H_INGRESS
@@ -448,9 +446,9 @@ def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[
             yield Topic.ANYTHING
     else:
         values = attributes(body, 4)
-        index = struct.unpack("=i", values.pop(_NETCONF_IFINDEX))[0]
-        if on_host and index < 0 and values.keys() == {_NETCONF_FORWARDING}:
-            is_on = any(values[_NETCONF_FORWARDING])
+        index = struct.unpack("=i", values.pop(rtnetlink.NETCONF_IFINDEX))[0]
+        if on_host and index < 0 and values.keys() == {rtnetlink.NETCONF_FORWARDING}:
+            is_on = any(values[rtnetlink.NETCONF_FORWARDING])
             yield Topic.FORWARDING if is_on else Topic.ANYTHING
 
 

@@ -219,6 +219,25 @@ def test_the_users_sysctls_survive_the_setup_and_repairs(world, l2, setting):
     assert {name: box.sh(f"sysctl -n net.{name}").strip() for name in values} == values
 
 
+@pytest.mark.parametrize("l2", [False, True])
+def test_a_container_gets_1_instead_of_the_hosts_forwarding_marker(world, l2):
+    net = network_of(1, *SUBNETS, l2=l2)
+    node, _ = world.pair(net, planes=1)
+    switches = ("ipv4.ip_forward", "ipv6.conf.all.forwarding")
+    chosen = {
+        "ipv4.conf.lo.forwarding": "0",
+        "ipv6.conf.lo.forwarding": "0",
+        "ipv4.conf.all.accept_redirects": "1",
+    }
+    for number, (before, after) in enumerate((("2377", "1"), ("0", "0"), ("2", "2")), 11):
+        box = world.container()
+        for name, value in (dict.fromkeys(switches, before) | chosen).items():
+            box.sh(f"sysctl -w net.{name}={value}")
+        world.attach(node, net, f"10.0.1.{number}/24", container=box)
+        wanted = dict.fromkeys((*switches, "ipv4.conf.eth0.forwarding"), after) | chosen
+        assert {name: box.sh(f"sysctl -n net.{name}").strip() for name in wanted} == wanted
+
+
 def test_the_tuning_of_release_0_6_is_undone_once(segment):
     def restart():
         segment.one.restart()

@@ -27,6 +27,7 @@ from swarm.errors import (
     NotFoundError,
     PreconditionError,
 )
+from swarm.linux.netns import NetnsDirectory, in_netns
 
 MakeSpec = Callable[..., ContainerSpec]
 
@@ -572,6 +573,21 @@ async def test_followed_logs_miss_nothing_of_a_burst(runtime: Runtime, make_spec
     await started(runtime, spec)
     data = b"".join([entry.data async for entry in runtime.logs(spec.id, follow=True)])
     assert data == b"".join(b"%d\n" % number for number in range(1, 200001))
+
+
+async def test_a_container_gets_1_instead_of_the_hosts_forwarding_marker(
+    runtime: Runtime, make_spec: MakeSpec, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    switch, create = "/proc/sys/net/ipv4/ip_forward", NetnsDirectory.create
+
+    def create_and_inherit(self: NetnsDirectory, name: str) -> None:
+        """The kernel would copy the value from the real host, which no test may change."""
+        create(self, name)
+        with in_netns(self.path(name)):
+            Path(switch).write_text("2377", encoding="ascii")
+
+    monkeypatch.setattr(NetnsDirectory, "create", create_and_inherit)
+    assert await run(runtime, make_spec("cat", switch)) == ({"stdout": b"1\n", "stderr": b""}, 0)
 
 
 async def test_namespaces_are_there_for_on_exit_and_gone_afterwards(

@@ -11,9 +11,11 @@ Source: Linux ``Documentation/networking/ip-sysctl.rst`` (``conf/all/forwarding`
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Mapping
 from typing import Final
 
 from agent.linux import sysctl
+from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import HostError
 
 SYSCTLS: Final = {4: "net/ipv4/ip_forward", 6: "net/ipv6/conf/all/forwarding"}
@@ -63,7 +65,33 @@ def enable(version: int, *, on: bool = True, restricted: bool = False) -> None:
         try:
             sysctls.write(SYSCTLS[6], setting)
         finally:
-            for path, value in (before | dict.fromkeys(listening, "1")).items():
-                with contextlib.suppress(HostError):  # the interface no longer exists
-                    if value is not None and sysctls.read(path) != value:
-                        sysctls.write(path, value)
+            _restore(sysctls, before | dict.fromkeys(listening, "1"))
+
+
+def replace_inherited_marker(netlink: RouteSocket) -> None:
+    """Replace :data:`RESTRICTED` with 1 in the calling thread's namespace, which is a container's.
+
+    A new namespace copies the host's value. Programs such as Tailscale accept only 1, and a
+    container cannot usually write that itself.
+
+    Source: Linux ``net/ipv4/devinet.c`` (``devinet_init_net``, ``inet_forward_change``).
+    """
+    for version, switch in SYSCTLS.items():
+        if str(netlink.forwarding(version)) != RESTRICTED:
+            continue
+        # The switch also overwrites these settings, which may be the user's.
+        directory = f"net/ipv{version}/conf"
+        names = [path.name for path in (sysctl.ROOT / directory).iterdir()]
+        paths = [f"{directory}/{name}/forwarding" for name in names]
+        paths.append(f"{directory}/all/accept_redirects")
+        with sysctl.IpSysctls() as sysctls:
+            chosen = {path: value for path in paths if (value := sysctls.read(path)) != RESTRICTED}
+            sysctls.write(switch, "1")
+            _restore(sysctls, chosen)
+
+
+def _restore(sysctls: sysctl.IpSysctls, values: Mapping[str, str | None]) -> None:
+    for path, value in values.items():
+        with contextlib.suppress(HostError):  # the interface no longer exists
+            if value is not None and sysctls.read(path) != value:
+                sysctls.write(path, value)
