@@ -109,10 +109,9 @@ def _awaits_exit_code(view: View, task: Task) -> bool:
     policy = restart_policy_of(task.spec)
     if task.job_iteration is not None or not policy.after_failure:
         return True  # Unless it is replaced, it can still complete when its node returns.
-    if not meaning_of(view.nodes.get(task.node_id)).runs_tasks:
-        return False
-    has_other_scheduler = task.slot_state is None  # Its rules are unknown.
-    monitored = has_other_scheduler or is_monitored(view.services.get(task.service_id), task)
+    if task.slot_state is None:  # The rules of another scheduler are unknown.
+        return meaning_of(view.nodes.get(task.node_id)).runs_tasks
+    monitored = is_monitored(view.services.get(task.service_id), task)
     return exit_code_matters(task, task.status.state, is_monitored=monitored)
 
 

@@ -107,9 +107,9 @@ class Slots:
         node_id = required(request.node_id, "node ID")
         view = await self._client.read()
         rehearse = partial(rehearse_drain, node_id=node_id, now=self._now(), new_id=new_id)
-        effects = await self._offloader.run(rehearse, view, len(view.tasks))
+        effects, outages = await self._offloader.run(rehearse, view, len(view.tasks))
         return pb.ExplainDrainResponse(
-            effects=[pb.DrainEffect(**effect._asdict()) for effect in effects]
+            effects=[pb.DrainEffect(**effect._asdict()) for effect in effects], outages=outages
         )
 
 

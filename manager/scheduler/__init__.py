@@ -10,6 +10,7 @@ Start with ``scheduler``, then read ``planner``.
 - ``planner``: runs the steps of a plan, which are ``replicas`` (which slots a service has),
   ``upkeep`` (restarts and moves), ``handover``, ``rolling`` (updates) and ``starts``.
 - ``residency``: decides whether a task may stay on its node.
+- ``lingering``: keeps a service available while its node is drained.
 - ``context``, ``plan``, ``slots``: the planner's data structures.
 - ``executor``: applies plans in store transactions.
 - ``restarts``, ``updates``: restart policies and rolling updates.

@@ -27,6 +27,8 @@ class Context:
         start_first: a task does not wait for the earlier ones in its slot.
         homes: the nodes that have the data of sticky slots, by slot number.
         has_outdated_slots: a slot waited for its update when the plan began.
+        spared_task: the ID of the stop-first task that serves on a drained node until another
+            replica does elsewhere. It is empty if there is none.
     """
 
     def __init__(self, view: View, service: Service, now: int, refused: Mapping[str, str]) -> None:
@@ -40,6 +42,7 @@ class Context:
         self.is_sticky = is_sticky(service.spec)
         self.homes = homes_of(view, service.spec)
         self.has_outdated_slots = False
+        self.spared_task = ""
         self._refused = refused
 
     @cached_property

@@ -8,11 +8,11 @@ from typing import Literal, NamedTuple
 
 from manager.cluster.homes import homes_of
 from manager.cluster.services import has_external_scheduler
-from manager.cluster.tasks import is_active, is_live
+from manager.cluster.tasks import is_active, is_live, is_started, may_be_running
 from manager.scheduler.executor import write_slots
 from manager.scheduler.planner import plan_service
 from manager.store import Transaction, View
-from swarm.model import NodeAvailability, Service, Task
+from swarm.model import NodeAvailability, Service, Task, TaskState
 from swarm.settings.local_data import is_sticky, unprotected_data
 
 
@@ -25,13 +25,20 @@ class Effect(NamedTuple):
     to_node_id: str = ""
 
 
-def rehearse_drain(view: View, node_id: str, now: int, new_id: Callable[[], str]) -> list[Effect]:
+class Rehearsal(NamedTuple):
+    """The effects of a node drain, and the names of the services that it leaves without a task."""
+
+    effects: list[Effect]
+    outages: list[str]
+
+
+def rehearse_drain(view: View, node_id: str, now: int, new_id: Callable[[], str]) -> Rehearsal:
     """Return the effects that draining a node would have."""
     with view.sandbox(now) as tx:
         return _drain(tx, node_id, new_id)
 
 
-def _drain(tx: Transaction, node_id: str, new_id: Callable[[], str]) -> list[Effect]:
+def _drain(tx: Transaction, node_id: str, new_id: Callable[[], str]) -> Rehearsal:
     node = tx.nodes.require(node_id)
     tx.update(replace(node, spec=replace(node.spec, availability=NodeAvailability.DRAIN)))
     local: dict[str, dict[int, Task]] = {}
@@ -39,14 +46,26 @@ def _drain(tx: Transaction, node_id: str, new_id: Callable[[], str]) -> list[Eff
         if is_active(task) and is_live(task):
             local.setdefault(task.service_id, {})[task.slot] = task
     effects: list[Effect] = []
+    outages = []
     for service in tx.services.all():
         tasks = local.get(service.id, {})
         if tasks and not has_external_scheduler(tx, service):
+            was_serving = _is_serving(tx, service)
             plan = plan_service(tx, service, tx.now)
             write_slots(tx, service, plan.slots, new_id, hides_nodes=plan.hides_nodes)
+            if was_serving and not _is_serving(tx, service):
+                outages.append(service.spec.annotations.name)
         effects += (_effect(tx, service, task) for task in tasks.values())
         effects += _later_runs(tx, service, node_id, tasks)
-    return sorted(effects)
+    return Rehearsal(sorted(effects), sorted(outages))
+
+
+def _is_serving(view: View, service: Service) -> bool:
+    """Return whether a service that is not a job has a running task that is to stay."""
+    return service.job_status is None and any(
+        is_active(task) and task.status.state is TaskState.RUNNING and may_be_running(view, task)
+        for task in view.tasks.by_service(service.id)
+    )
 
 
 def _effect(view: View, service: Service, task: Task) -> Effect:
@@ -67,8 +86,12 @@ def _effect(view: View, service: Service, task: Task) -> Effect:
     if not successors:
         return Effect(name, "stop", "its restart policy allows no replacement")
     if node_id := successors[0].node_id:
-        data = ", ".join(unprotected_data(spec))
-        return Effect(name, "move", data and f"it leaves {data} behind", node_id)
+        notes = []
+        if is_active(view.tasks.require(task.id)) and not is_started(successors[0]):
+            notes.append("once another replica serves elsewhere")
+        if data := unprotected_data(spec):
+            notes.append(f"it leaves {', '.join(data)} behind")
+        return Effect(name, "move", "; ".join(notes), node_id)
     reason = "its data is on this node" if is_sticky(spec) else successors[0].status.err
     return Effect(name, "wait", reason)
 

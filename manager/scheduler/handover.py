@@ -56,14 +56,16 @@ class Handover:
         self._shortages: dict[str, bool] = {}
         """Whether a node lacks resources, by its ID. The empty ID stands for any node."""
 
-    def stop_predecessors(self, plan: ServicePlan) -> None:
-        """Stop the kept tasks whose replacements wait for nothing else.
+    def stop_predecessors(self, plan: ServicePlan, spared_task: str) -> None:
+        """Stop the kept tasks whose replacements wait for nothing else, except ``spared_task``.
 
         Their slots have begun, so they go on even if the update is paused.
         """
         for slot in self._slots:
             old = slot.kept
-            if old is None or not (self._is_prepared(slot) or slot is self._deadlocked):
+            if old is None or old.id == spared_task:
+                continue
+            if not (self._is_prepared(slot) or slot is self._deadlocked):
                 continue
             if self._start_first and not needs_predecessors_room(self._view, slot):
                 continue

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping
 from manager.cluster.service_addressing import addressing_of
 from manager.scheduler.context import Context
 from manager.scheduler.handover import Handover
+from manager.scheduler.lingering import Lingering
 from manager.scheduler.plan import ServicePlan, Survey
 from manager.scheduler.replicas import Replicas
 from manager.scheduler.residency import Residency
@@ -39,7 +40,7 @@ def plan_service(
         service: the service.
         now: nanoseconds since the epoch.
         refused: why tasks of the service could not be placed on some nodes recently, by node id.
-        returned_at: returns when a node or its engine last came back.
+        returned_at: returns when a node or its engine last came back, or was drained.
     """
     return _Planner(Context(view, service, now, refused or {}), returned_at).plan_all()
 
@@ -84,6 +85,7 @@ class _Planner:
         residency = Residency(context)
         self._replicas = Replicas(context, residency)
         self._upkeep = Upkeep(context, residency, returned_at)
+        self._lingering = Lingering(context, residency, returned_at)
         self._roller = Roller(context, residency)
 
     def plan_slots(self, numbers: Collection[int]) -> ServicePlan | None:
@@ -92,9 +94,11 @@ class _Planner:
         for number in sorted(numbers):
             tasks = self._view.tasks.by_slot(self._service.id, number)
             slots.append(self._context.slot(SlotKey(number), list(tasks)))
+            self._upkeep.reinstate(slots[-1])
         if any(slot.head is None or slot.is_outdated for slot in slots):
             return None
         for slot in slots:
+            self._upkeep.accept_outcome(slot)
             self._update.observe(slot)
             self._upkeep.maintain(slot)
         if any(slot.kept or slot.state.vacated for slot in slots):
@@ -122,10 +126,12 @@ class _Planner:
             wanted, frozen = self._replicas.global_slots(slots)
         else:
             wanted = self._replicas.numbered_slots(slots)
+        self._lingering.spare_last_task(wanted)
         for slot in wanted:
             self._upkeep.reinstate(slot)
         self._context.has_outdated_slots = any(slot.is_outdated for slot in wanted)
         for slot in (*wanted, *frozen):
+            self._upkeep.accept_outcome(slot)
             self._update.observe(slot, is_last=not self._context.has_outdated_slots)
         plan.status = self._update.failure(wanted)
         if plan.status is not None:
@@ -149,7 +155,7 @@ class _Planner:
             self._now,
             start_first=self._context.start_first,
         )
-        handover.stop_predecessors(plan)
+        handover.stop_predecessors(plan, self._context.spared_task)
         self._roller.roll(involved, handover)
         self._start([*wanted, *frozen])
         plan.survey = Survey(slots=slots.values(), wanted=wanted, frozen=frozen, involved=involved)
@@ -160,7 +166,7 @@ class _Planner:
         if (
             service.spec.replicated is not None
             and len(wanted) == service.spec.replicated.replicas
-            and not (self._update.is_active or plan.is_waiting)
+            and not (self._update.is_active or plan.is_waiting or self._context.spared_task)
             and not any(slot.is_outdated or slot.kept for slot in wanted)
         ):
             plan.steady = frozenset(slot.key.number for slot in wanted)
@@ -177,9 +183,7 @@ class _Planner:
             may_prepare=not self._context.has_old_manager,
             fixed=addressing_of(self._service.spec).slots,
         ).run(slots)
-        if self._context.start_first:
-            for slot in slots:
-                self._upkeep.finish_drain(slot)
+        self._lingering.stop_needless_tasks(slots)
 
     def _finish(self, slots: Collection[Slot]) -> ServicePlan:
         self._plan.slots = [slot for slot in slots if slot.has_changed]

@@ -68,11 +68,15 @@ class Residency:
         return self._context.can_hand_over
 
     def may_linger(self, task: Task) -> bool:
-        """Return whether a task may stay on its drained node until its replacement is running."""
+        """Return whether a task may stay on its drained node until another one takes over."""
+        is_wanted = self._context.start_first or task.id == self._context.spared_task
+        return is_wanted and self.is_leaving_drained_node(task)
+
+    def is_leaving_drained_node(self, task: Task) -> bool:
+        """Return whether a task is on a working node that is drained, and can move to another."""
         node = self._view.nodes.get(task.node_id)
         return (
-            self._context.start_first
-            and node is not None
+            node is not None
             and node.spec.availability is NodeAvailability.DRAIN
             and meaning_of(node).runs_tasks
             and self._service.spec.replicated is not None

@@ -27,6 +27,9 @@ from swarm.reports.rollout import RolloutWait, SlotPhase, SlotReport, TaskReport
 
 SCHEDULER_WAIT: Final = RolloutWait(WaitCause.SCHEDULER, "waiting for the scheduler")
 _TURN_WAIT: Final = RolloutWait(WaitCause.TURN, "waiting for its turn in the update")
+_DRAIN_WAIT: Final = RolloutWait(
+    WaitCause.TURN, "waiting for another replica to serve, before it leaves its drained node"
+)
 
 State = tuple[SlotPhase, RolloutWait | None]
 
@@ -128,7 +131,9 @@ class SlotReporter:
         if is_assigned(head) and (head.status.state < TaskState.READY or self._absence(head)):
             return self.observed(head)
         if slot.kept is not None and slot.planned(head).desired_state < TaskState.RUNNING:
-            return SlotPhase.STARTING, _TURN_WAIT
+            node = self.view.nodes.require(slot.kept.node_id)
+            is_drained = node.spec.availability is NodeAvailability.DRAIN
+            return SlotPhase.STARTING, _DRAIN_WAIT if is_drained else _TURN_WAIT
         for task in slot.tasks:
             is_leaving = task is not head and not is_active(slot.planned(task))
             if is_leaving and may_run_command(self.view, task):

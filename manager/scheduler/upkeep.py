@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from manager.cluster.features import lacks
 from manager.cluster.tasks import (
     ended_by_itself,
     has_completed_job,
@@ -29,6 +30,7 @@ from manager.scheduler.restarts import (
     ended_unstarted,
 )
 from manager.scheduler.slots import Slot
+from swarm.features import Feature
 from swarm.model import Node, SlotState, Task, TaskState
 from swarm.specs import restart_policy_of
 from swarm.util.durations import SECOND
@@ -36,7 +38,7 @@ from swarm.util.durations import SECOND
 RETURN_GRACE: Final = 30 * SECOND
 """How long a returning node has to report that a task ended while it was down, in nanoseconds.
 
-Such a task is replaced like one on a lost node: its exit code is ignored, and no attempt is used.
+Unless it has its own outcome, such a task is replaced like one on a lost node, and uses no attempt.
 """
 
 
@@ -56,20 +58,27 @@ class Upkeep:
         self._returned_at = returned_at
 
     def reinstate(self, slot: Slot) -> None:
-        """Return to a kept task whose replacement has not started, and is no longer wanted.
+        """Return to an earlier task whose replacement has not started, and is no longer wanted.
 
-        Either the task's node is back, or a resumed update is going to make a new attempt.
+        The task's node is back, its outcome has arrived, or a resumed update makes a new attempt.
         A node's return does not undo an update's attempts, or their count would begin again.
         """
         head = slot.head
         if head is None or is_started(head) or has_completed_job(head):
             return
         for task in slot.tasks:
-            if task is head or not is_active(task):
+            if task is head:
                 continue
             was_lost = task.slot_state is not None and task.slot_state.vacated
+            if not was_lost and self._has_finished_while_moving(slot, head, task):
+                slot.revert_to(task, is_outdated=False)
+                slot.remember()
+                return
+            if not is_active(task):
+                continue
+            has_result = has_completed_job(task) or self._has_own_outcome(task)
             is_back = was_lost and (
-                has_completed_job(task) or (is_live(task) and not self._residency.is_lost(task))
+                has_result or (is_live(task) and not self._residency.is_lost(task))
             )
             is_retried = self._update.must_retry(slot) and self._residency.is_serving(task)
             is_outdated = not is_current(self._service, task, self._view.nodes.get(task.node_id))
@@ -77,6 +86,36 @@ class Upkeep:
             if (is_back and task.id == slot.state.moved_task and not is_superseded) or is_retried:
                 slot.revert_to(task, is_outdated=is_outdated)
                 return
+
+    def _has_finished_while_moving(self, slot: Slot, head: Task, task: Task) -> bool:
+        """Return whether a task that ``head`` only moves has succeeded, and needs no restart."""
+        if task.id != slot.state.moved_task or task.status.state is not TaskState.COMPLETE:
+            return False
+        return (
+            head.status.state <= TaskState.RUNNING
+            and self._has_own_outcome(task)
+            and (has_completed_job(task) or not restart_policy_of(task.spec).after_success)
+            and is_current(self._service, task, self._view.nodes.get(task.node_id))
+            and Effect.UNDER_WAY not in self._update.effects(slot)
+        )
+
+    def accept_outcome(self, slot: Slot) -> None:
+        """Let the exit code of a task count that has ended by itself while its node was away."""
+        head = slot.head
+        if head is None or not slot.state.vacated or has_completed_job(head):
+            return
+        if is_active(head) and self._has_own_outcome(head):
+            slot.remember(vacated=False)
+
+    def _has_own_outcome(self, task: Task) -> bool:
+        """Return whether a task has ended by itself, rather than with its host or its engine.
+
+        Docker's nodes report both alike, with an exit code.
+        """
+        node = self._view.nodes.get(task.node_id)
+        if node is None or lacks(node.description, Feature.HANDOVER):
+            return False
+        return ended_by_itself(task) and has_run(task)
 
     def _end_return_grace(self, slot: Slot, head: Task) -> None:
         """Trust a task's status again once its node has been back for long enough."""
@@ -230,15 +269,6 @@ class Upkeep:
                 slot.kept = task
             elif (is_active(task) or task.slot_state is not None) and not has_completed_job(task):
                 slot.retire(task)
-
-    def finish_drain(self, slot: Slot) -> None:
-        """Stop a task on a drained node if no replacement is on its way."""
-        for task in slot.tasks:
-            if is_active(slot.planned(task)) and is_live(task) and self._residency.may_linger(task):
-                head = slot.head
-                has_node = slot.new.node_id if slot.new else head and is_assigned(head)
-                if not (slot.is_occupied and (has_node or self._context.awaits_nodes)):
-                    slot.retire(task)
 
     def _explain_eviction(self, slot: Slot) -> None:
         """Show an evicted task as rejected, as Docker does, but only once it has really stopped."""

@@ -33,7 +33,7 @@ def warn(api: Api, node_id: str, *, pauses: bool) -> None:
 
 
 def print_effects(api: Api, host: str | None, node_id: str) -> None:
-    """List the tasks that draining the node would move, stop or leave pending."""
+    """List the tasks that draining the node would move, stop or leave pending, and the outages."""
     from swarm.api.overswarm.v1 import slots_pb2  # slow to import
     from swarm.client import connect
 
@@ -53,3 +53,5 @@ def print_effects(api: Api, host: str | None, node_id: str) -> None:
         for effect in answer.effects
     ]
     print_list(rows, _COLUMNS, form="table")
+    for service in answer.outages:
+        print_warning(f"service {service} will have an outage: the drain stops its last task")

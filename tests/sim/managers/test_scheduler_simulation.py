@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 from support.harness import seeds
 from support.lab.releases import PROJECT, Release
-from support.managers.scheduling import outages, reports, scenario, versions, waits
+from support.managers.scheduling import exits, moves, outages, reports, scenario, versions, waits
 from support.managers.scheduling.queries import deploy, running
 from support.managers.scheduling.simulated_swarm import running_world
 
@@ -17,6 +17,7 @@ from manager.cluster import file_versions, offload, schedules
 from manager.process import task_reaper
 from manager.scheduler import (
     context,
+    lingering,
     obstacles,
     report,
     rolling,
@@ -26,6 +27,7 @@ from manager.scheduler import (
     upkeep,
 )
 from manager.scheduler.handover import Handover
+from manager.scheduler.lingering import Lingering
 from manager.scheduler.residency import Residency
 from manager.scheduler.returns import Returns
 from manager.scheduler.runs import Runs
@@ -88,7 +90,10 @@ def test_the_rules_hold_while_the_store_changes_during_each_plan(monkeypatch):
         (slots, "has_run", lambda task: bool(task.node_id), "a home has no data"),
         (Runs, "plan_end", lambda *_, **__: None, "a run is lost"),
         (schedules, "next_run", lambda _, after: after, "a run is early or repeated"),
-        (Residency, "may_linger", lambda *_: False, "a drain causes an outage"),
+        (Residency, "may_linger", lambda *_: False, moves.OUTAGE),
+        (Lingering, "spare_last_task", lambda *_: None, moves.OUTAGE),
+        (lingering, "_retry_time", lambda *_: 0, moves.ENDLESS),
+        (upkeep.Upkeep, "_has_own_outcome", lambda *_: False, exits.REPEATED),
         (file_versions, "unused", lambda _, ids: set(ids), "deleted while it is needed"),
         (task_reaper, "unused", lambda *_: set(), "old content is never deleted"),
     ],

@@ -335,7 +335,7 @@ def listed(swarm, tasks):
     ("condition", "in_lease", "afterwards"),
     [
         ("any", "SHUTDOWN", "SHUTDOWN"),
-        ("on_failure", "RUNNING", "SHUTDOWN"),
+        ("on_failure", "RUNNING", "RUNNING"),
         ("none", "RUNNING", "RUNNING"),
     ],
 )
@@ -370,6 +370,18 @@ def test_a_job_that_finishes_without_its_daemon_and_cannot_move_runs_once(health
     world.run(30)
     assert [it.id for it in world.store.view.tasks.by_service("job")] == [task.id]
     assert count_tasks(world.store.view, "job").completed == 1
+
+
+def test_a_task_that_succeeds_without_its_daemon_and_cannot_move_runs_once(healthy):
+    world = healthy.world
+    finished, other = pin_two_replicas(healthy, condition="on_failure")
+    healthy.stop_daemon("n5")
+    end(world, finished, TaskState.COMPLETE)
+    world.run(60)
+    healthy.connect("n5")
+    world.run(30)
+    assert {it.id for it in world.store.view.tasks.by_service("db")} == {finished.id, other.id}
+    assert world.store.view.tasks.require(finished.id).status.state is TaskState.COMPLETE
 
 
 def test_a_surplus_task_serves_through_the_lease_and_is_unlisted_before_its_stop(healthy):

@@ -161,10 +161,11 @@ def test_a_rehearsal_predicts_a_drain_and_changes_nothing(world):
     world.set_availability("n2", NodeAvailability.ACTIVE)
     world.run(2)
     before = world.store.snapshot()
-    effects = rehearse_drain(world.store.view, "n1", world.now(), new_id)
+    effects, outages = rehearse_drain(world.store.view, "n1", world.now(), new_id)
     assert world.store.snapshot() == before
     world.set_availability("n1", NodeAvailability.DRAIN)
     world.run(5)
+    assert outages == ["db", "files", "once", "pinned"]
     assert effects == [
         ("agent", "stop", "the service is global", ""),
         ("db.1", "wait", "its data is on this node", ""),

@@ -135,8 +135,10 @@ def test_a_job_waits_only_briefly_for_a_node_that_returned_with_a_result(world, 
 
 @pytest.mark.parametrize(("delay", "replicas"), [(5, 3), (40, 2)])
 def test_the_restart_policy_applies_again_some_time_after_a_return(world, delay, replicas):
+    """Until then, a Docker node may be reporting a task that was stopped with its host."""
     start(world, make(world, "sticky", condition="on_failure"))
     task = running(world)[0]
+    world.run_docker(task.node_id)
     world.cut_off(task.node_id)
     world.run(30)
     world.reconnect(task.node_id)

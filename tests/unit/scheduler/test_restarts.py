@@ -178,7 +178,8 @@ def test_a_global_job_runs_once_on_every_node(world):
 
 @pytest.mark.parametrize("state", [TaskState.COMPLETE, TaskState.FAILED])
 def test_a_node_that_returns_gets_a_global_task_however_the_old_one_ended(world, state):
-    """When a host shuts down, its containers exit with any code."""
+    """When a host shuts down, its containers exit with any code, which Docker reports."""
+    world.run_docker("n1")
     deploy(world, world.spec("web", "global", condition="on_failure", attempts=1))
     (task,) = (task for task in running(world) if task.node_id == "n1")
     end(world, task)

@@ -6,6 +6,7 @@
 - ``dispatched``: adds the real dispatcher, for the tests of its deadlines.
 - ``queries``: helpers for the tests of single rules.
 - ``checks``: the rules, checked after every commit. They do not read the scheduler's own state.
+- ``moves``, ``exits``: the rules for drains and rebalancing, and for late exit codes.
 - ``reports``: adds the rules for the scheduler's reports.
 - ``versions``: the rules for failed updates, and for the old version that they leave.
 - ``waits``: liveness, which is that every wait has a reason and an end.

@@ -9,9 +9,10 @@ from manager.cluster.homes import homes_of
 from manager.cluster.runtime_spec import files_of
 from support.managers.scheduling.agents import Worker
 from support.managers.scheduling.data import DataRules, is_sticky
+from support.managers.scheduling.exits import ExitRules
 from support.managers.scheduling.files import FileRules
 from support.managers.scheduling.moves import RACE, MoveRules
-from support.managers.scheduling.outages import OutageRules
+from support.managers.scheduling.outages import OutageRules, is_down
 from support.managers.scheduling.runs import RunRules
 from support.managers.scheduling.services import constraints_of
 from support.managers.scheduling.versions import VersionRules
@@ -120,6 +121,7 @@ class Checker:
         self.last_action = 0
         self.data = DataRules(world, self)
         self.moves = MoveRules(world, self)
+        self._exits = ExitRules(world, self)
         self.files = FileRules(world, self)
         self._outages = OutageRules(world, self, allows)
         self.waits = WaitRules(world, self)
@@ -145,6 +147,7 @@ class Checker:
             self.files.check(old, new)
             self._runs.check(old, new)
             self.moves.check(old, new)
+            self._exits.check(old, new)
             self.waits.check(old, new)
             self._outages.check(old, new)
             self.versions.check(old, new)
@@ -178,15 +181,15 @@ class Checker:
             return  # it is only busy
         self._nodes_changed[node.id] = self._world.now()
         for container in self._world.agents.containers.values():
-            if container.task.node_id == node.id and node.status.state is NodeState.DOWN:
+            if container.task.node_id == node.id and is_down(node):
                 container.given_up = True
-        if node.status.state is NodeState.DOWN:
+        if is_down(node):
             self._stranded.update(task.id for task in self._view.tasks.by_node(node.id))
-        if old is not None and (old.spec != node.spec or node.status.state is NodeState.DOWN):
+        if old is not None and (old.spec != node.spec or is_down(node)):
             for (_, place), record in self._slots.items():
                 record.taken &= place != node.id  # it is unavailable for another reason now
 
-        if old is not None and old.status.state is NodeState.DOWN != node.status.state:
+        if old is not None and is_down(old) and not is_down(node):
             self._returned_at[node.id] = self._world.now()
             for task in filter(is_active, self._view.tasks.by_node(node.id)):
                 self._returned(task)
@@ -208,7 +211,7 @@ class Checker:
         """Whether a task's node has given no reason to stop it."""
         node = self._view.nodes.require(task.node_id)
         return (
-            node.status.state is not NodeState.DOWN
+            not is_down(node)
             and node.spec.availability is not NodeAvailability.DRAIN
             and allows(service.spec.task, node)
             and self._world.now() - self._nodes_changed[node.id] > SLACK
@@ -474,7 +477,8 @@ class Checker:
             return
         if state is not RUNNING and task.id in self._stranded:
             is_returning = time - self._returned_at.get(task.node_id, time) < RETURN_GRACE
-            if is_returning and not (task.job_iteration and state is TaskState.COMPLETE):
+            is_result = task.job_iteration and state is TaskState.COMPLETE
+            if is_returning and not (is_result or self._exits.is_own_outcome(task)):
                 return  # it counts as lost with its node
         record.first_ran_at = record.first_ran_at or time
         record.taken = False

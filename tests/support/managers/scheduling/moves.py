@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 
 from support.managers.scheduling.data import is_sticky
 from support.managers.scheduling.services import MS
@@ -12,6 +12,16 @@ RUNNING = TaskState.RUNNING
 RACE = 200 * MS
 """A plan that was made before a change may be committed this long after it."""
 
+OUTAGE = "a drain causes an outage"
+ENDLESS = "a drain waits for a replacement that cannot start"
+OWN_ENDS = {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
+
+RETRY_WINDOW = 30_000 * MS
+LONGEST_RETRY = 21_000 * MS
+"""The longest restart delay that can begin within the window, and end outside it."""
+PATIENCE = 75_000 * MS
+"""The window for retries, and the time that the slowest tasks then need to stop and to start."""
+
 
 def _essence(item):
     if isinstance(item, Service):
@@ -20,7 +30,7 @@ def _essence(item):
 
 
 class MoveRules:
-    """A start-first slot does not go down because it moves, and a rebalance makes no needless move.
+    """A service does not go down because it moves, and a rebalance makes no needless move.
 
     Attributes:
         tasks: ids of the tasks that a rebalance was to move.
@@ -32,6 +42,10 @@ class MoveRules:
         self.tasks = set()
         self._changed = {}
         """When a service's spec, or anything of a node but its availability, last changed."""
+        self._disturbed_at = 0
+        self._drained_at = {}
+        self._failed_at = defaultdict(int)
+        self._reported_at = defaultdict(int)
 
     def planned(self, view, service, moves):
         """Check the moves of a rebalance before they are stored."""
@@ -51,30 +65,88 @@ class MoveRules:
         require(not sources & targets, "a node gives and takes tasks", moves)
 
     def check(self, old, new):
+        now = self._world.now()
         if isinstance(old, Service | Node) and new and _essence(old) != _essence(new):
-            self._changed[old.id] = self._world.now()
-        if not (isinstance(old, Task) and new and old.status.state is old.desired_state is RUNNING):
+            self._changed[old.id] = now
+        if isinstance(old, Node) and new and (old.spec, old.status) != (new.spec, new.status):
+            self._disturbed_at = now
+            if old.spec.availability is not new.spec.availability:
+                self._drained_at[new.id] = now
+        if not (isinstance(old, Task) and new):
             return
+        if old.status.state is not new.status.state:
+            self._reported_at[old.service_id] = now
+            if new.status.state in OWN_ENDS:
+                self._failed_at[old.service_id, old.slot] = now
+        was_serving = old.status.state is old.desired_state is RUNNING
+        if was_serving and new.desired_state is TaskState.SHUTDOWN:
+            self._stopped(old)
+
+    def _movable_service(self, task):
+        """Return a task's service if the task is on a drained node, and the rules apply to it."""
         view = self._world.store.view
-        service, node = view.services.get(old.service_id), view.nodes.require(old.node_id)
+        service, node = view.services.get(task.service_id), view.nodes.require(task.node_id)
         if (
-            new.desired_state is not TaskState.SHUTDOWN
-            or service is None
+            service is None
             or service.spec.replicated is None
             or is_sticky(service)
-            or not self._world.revision_of(service.spec.task).start_first
             or node.spec.availability is not NodeAvailability.DRAIN
             or node.status.state is NodeState.DOWN
             or any(other.role for other in view.nodes)
             or any(self._world.now() - self._changed.get(it.id, 0) < RACE for it in (service, node))
         ):
+            return None
+        return service
+
+    def _stopped(self, task):
+        service = self._movable_service(task)
+        if service is None or task.id in self._ended_in_place(service):
             return
-        self._checker.counts["start-first drains"] += 1
-        others = [
-            it for it in view.tasks.by_slot(service.id, old.slot) if it.desired_state <= RUNNING
-        ]
-        starting = [it.id for it in others if TaskState.ASSIGNED <= it.status.state < RUNNING]
+        is_start_first = self._world.revision_of(service.spec.task).start_first
+        self._checker.counts[f"{'start' if is_start_first else 'stop'}-first drains"] += 1
+        others = self._takers(service, task, is_start_first)
+        starting = [it.id for it in others if self._can_start(it, self._drained_at[task.node_id])]
         is_served = any(it.status.state is RUNNING for it in others)
+        # Another replica may have served, or failed, when the plan was made.
+        is_race = self._world.now() - self._reported_at[service.id] < self._world.latency * 4 * MS
         self._checker.require(
-            is_served or not starting, "a drain causes an outage", old.id, starting
+            is_served or not starting or (is_race and not is_start_first), OUTAGE, task.id, starting
         )
+
+    def _ended_in_place(self, service):
+        """Return the IDs of the tasks whose restart policy allows no replacement."""
+        tasks = self._world.store.view.tasks.by_service(service.id)
+        is_start_first = self._world.revision_of(service.spec.task).start_first
+        once = {it.id for it in tasks if self._world.revision_of(it.spec).condition == "none"}
+        return set() if is_start_first else once
+
+    def _takers(self, service, task, is_start_first):
+        """Return the tasks that could take over from one on a drained node."""
+        return [
+            other
+            for other in self._world.store.view.tasks.by_service(service.id)
+            if other.desired_state <= RUNNING and (other.slot == task.slot) is is_start_first
+            if other.id != task.id
+        ]
+
+    def _can_start(self, task, drained_at):
+        if not TaskState.ASSIGNED <= task.status.state < RUNNING:
+            return False
+        node = self._world.store.view.nodes.require(task.node_id)
+        if node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}:
+            return False
+        if node.spec.availability is NodeAvailability.DRAIN:
+            return False
+        has_failed = self._failed_at[task.service_id, task.slot] >= drained_at
+        is_late = self._world.now() - drained_at > RETRY_WINDOW - LONGEST_RETRY
+        return not (has_failed and is_late)
+
+    def check_drains_end(self):
+        """Check that no task has stayed on a drained node for longer than its successors need."""
+        if self._world.now() - self._disturbed_at < PATIENCE:
+            return
+        for task in self._world.store.view.tasks:
+            is_serving = task.desired_state is task.status.state is RUNNING
+            if is_serving and (service := self._movable_service(task)):
+                is_settled = self._world.now() - self._changed.get(service.id, 0) > PATIENCE
+                self._checker.require(not is_settled, ENDLESS, task.id)

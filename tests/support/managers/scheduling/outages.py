@@ -9,6 +9,7 @@ from support.managers.scheduling.moves import RACE
 from swarm.model import Node, NodeAvailability, NodeState, Task, TaskState
 
 RUNNING = TaskState.RUNNING
+ENGINE_LOST = "overswarm.engine-lost"
 GIVEN_UP = "a task is given up although nothing replaces it"
 UNPREPARED = "a task stops before its replacement is prepared"
 TOO_FEW = "a task stops while too many replicas are unavailable"
@@ -18,9 +19,9 @@ def _slot_of(task):
     return task.service_id, task.slot or task.node_id
 
 
-def _is_down(node):
+def is_down(node):
     engine = node.description and node.description.engine
-    has_lost_engine = bool(engine) and "overswarm.engine-lost" in engine.labels
+    has_lost_engine = bool(engine) and ENGINE_LOST in engine.labels
     return node.status.state is NodeState.DOWN or has_lost_engine
 
 
@@ -89,7 +90,7 @@ class OutageRules:
         if is_start_first and self._checker.versions.has_successor_finished(task):
             return
         self._checker.counts["handovers"] += 1
-        is_down = _is_down(node)
+        is_lost = is_down(node)
         # A pull-only task is removed in the same commit if the old task's node is down.
         is_prepared = any(
             TaskState.READY <= other.status.state < RUNNING
@@ -101,8 +102,8 @@ class OutageRules:
         has_two_writers = any(other.desired_state is RUNNING for other in successors)
         revision = self._world.revision_of(service.spec.task)
         is_prepared |= has_two_writers and revision.start_first and is_sticky(service)
-        self._checker.require(is_prepared, GIVEN_UP if is_down else UNPREPARED, task.id)
-        if not is_down and not any(map(self._is_recent, self._state_changed.values())):
+        self._checker.require(is_prepared, GIVEN_UP if is_lost else UNPREPARED, task.id)
+        if not is_lost and not any(map(self._is_recent, self._state_changed.values())):
             self._check_availability(service, task, slots)
 
     def _is_in_the_way(self, task):
@@ -140,4 +141,4 @@ class OutageRules:
     def _is_serving(self, task):
         if task.status.state is not RUNNING:
             return False
-        return not _is_down(self._world.store.view.nodes.require(task.node_id))
+        return not is_down(self._world.store.view.nodes.require(task.node_id))

@@ -18,7 +18,7 @@ from support.managers.scheduling.services import (
 )
 from support.managers.scheduling.simulated_swarm import running_world
 from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, STICKY_LABEL, TIMEOUT_LABEL
-from swarm.model import EngineDescription, NodeAvailability, NodeRole, PluginDescription
+from swarm.model import EngineDescription, NodeAvailability, NodeRole, PluginDescription, TaskState
 
 ACTIONS = 7
 MODES = ("replicated",) * 5 + ("global",) * 3 + ("job", "global job")
@@ -51,7 +51,11 @@ def simulate(seed, checker=Checker):
             world.edit_node("n1", _with_first_release)
         if user.has_extensions:
             world.put_config("settings", b"0")
-        if seed % 10 in {1, 2}:
+        if seed % 20 == 10:
+            user.finish_unseen("a")
+        elif seed % 20 == 14:
+            user.drain_all("a")
+        elif seed % 10 in {1, 2}:
             user.maintain("a")
         elif seed % 10 == 3:
             user.schedule("a")
@@ -71,6 +75,7 @@ def simulate(seed, checker=Checker):
             world.run(world.rng.choice(user.pauses))
             world.checker.waits.check_explained()
             world.checker.versions.check_reported()
+            world.checker.moves.check_drains_end()
         if seed % 8 == 0:
             world.remove("b")
         world.agents.is_calm = True
@@ -153,6 +158,49 @@ class _User:
         self._rebalance(name, "")
         if self._choice((True, False, False)):
             world.set_availability("n1", NodeAvailability.DRAIN)
+
+    def drain_all(self, name):
+        """Drain the node that has all replicas, whose replacements may not work."""
+        world, self._modes[name] = self._world, "replicated"
+        others = [node.id for node in world.store.view.nodes.all()[1:]]
+        for node_id in others:
+            world.set_availability(node_id, NodeAvailability.PAUSE)
+        spec = self._spec(name, self._choice((2, 3, 4)), (), faulty=0, gpus=0, host_port=0)
+        world.create(spec)
+        world.run(3)
+        behaviour = self._choice(
+            ("good", "slow", "listens late", self._choice(FAULTY)) * 2 + FAULTY
+        )
+        number = spec.task.force_update
+        world.revisions[number] = replace(world.revisions[number], behaviour=behaviour)
+        world.checker.last_action = world.now()
+        for node_id in others:
+            world.set_availability(node_id, NodeAvailability.ACTIVE)
+        world.set_availability("n1", NodeAvailability.DRAIN)
+        world.run(self._choice((1, 80, 80)))
+        world.checker.moves.check_drains_end()
+
+    def finish_unseen(self, name):
+        """Let tasks end while their node is cut off, or its engine hangs."""
+        world, self._modes[name] = self._world, self._choice(("replicated", "replicated", "global"))
+        constraints = self._choice(((), *[("node.labels.ok==yes",)] * 3))
+        for node in world.store.view.nodes:
+            world.set_label(node.id, "yes" if node.id == "n2" else "no")
+        condition = self._choice(("on_failure", "on_failure", "any"))
+        world.create(self._spec(name, self._choice((1, 2)), constraints, 0, condition=condition))
+        world.run(3)
+        world.checker.last_action = world.now()
+        self._choice((world.cut_off, world.hang_engine))("n2")
+        for container in list(world.agents.containers.values()):
+            if container.task.node_id == "n2":
+                ends = TaskState.COMPLETE, TaskState.COMPLETE, TaskState.FAILED
+                world.agents.end(container, self._choice(ends))
+        world.run(self._choice((3, 8, 40)))
+        world.checker.last_action = world.now()
+        world.announce_return("n2")
+        world.run(self._choice((0, 0.02, 2)))
+        world.reconnect("n2")
+        world.run(10)
 
     def schedule(self, name):
         self._modes[name], self._volume = self._choice(("job", "global job")), "data"

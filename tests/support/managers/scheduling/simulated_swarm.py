@@ -23,12 +23,13 @@ from manager.scheduler.rebalance import plan_moves, start_rebalance
 from manager.store import Store
 from support.managers.clock import VirtualClock
 from support.managers.loop import VirtualLoop
-from support.managers.scheduling.agents import Agents
+from support.managers.scheduling.agents import Agents, Worker
 from support.managers.scheduling.checks import Checker
 from support.managers.scheduling.data import host_of
+from support.managers.scheduling.outages import ENGINE_LOST
 from support.managers.scheduling.services import MS, Revision, make_spec, with_configs
 from swarm import model
-from swarm.contract import RESTART_NOTICE, UPDATABLE_LABEL
+from swarm.contract import AGENT_VERSION_LABEL, RESTART_NOTICE, UPDATABLE_LABEL
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import NodeState
 from swarm.settings.policy import STACK_LABEL
@@ -344,9 +345,33 @@ class SimulatedSwarm:
 
         touch()
 
-    def reconnect(self, node_id):
+    def run_docker(self, node_id):
+        """Make a node a Docker engine in swarm mode."""
+        plugins = (model.PluginDescription(type="Network", name="overlay"),)
+        engine = model.EngineDescription(plugins=plugins)
+        self.agents.workers[node_id] = Worker.DOCKER
+        self.edit_node(
+            node_id, lambda n: replace(n, description=replace(n.description, engine=engine))
+        )
+
+    def hang_engine(self, node_id):
+        """Let a node's engine hang, so that its tasks' exit codes arrive late."""
+        outage = self._outages[node_id] = object()
+
+        def report():
+            if self._outages.get(node_id) is outage:
+                self.edit_node(node_id, _with_lost_engine)
+
+        self.agents.cut_off.add(node_id)
+        self.clock.after(5000, report)
+
+    def announce_return(self, node_id):
+        """Make a node ready again, before it has reported on its tasks."""
         self._outages.pop(node_id, None)
-        self.set_state(node_id, NodeState.READY)
+        self.edit_node(node_id, _returned)
+
+    def reconnect(self, node_id):
+        self.announce_return(node_id)
         self.agents.reconnect(node_id)
 
     def change_leader(self):
@@ -368,6 +393,25 @@ def _mounting(view, spec):
     configs = [config for config in view.configs if not config.retired]
     configs.sort(key=lambda config: config.spec.annotations.name)
     return with_configs(spec, configs) if configs and not files_of(spec.task) else spec
+
+
+def _with_lost_engine(node):
+    if node.description.engine is not None:
+        return node  # Neither Docker nor release 0.1 reports that.
+    from swarm.features import FEATURES_LABEL, SUPPORTED  # Earlier releases lack this module.
+
+    labels = {AGENT_VERSION_LABEL: "0.12.0", FEATURES_LABEL: SUPPORTED}
+    labels |= {"overswarm.engine-problem": "no answer", ENGINE_LOST: "true"}
+    engine = model.EngineDescription(labels=labels)
+    return replace(node, description=replace(node.description, engine=engine))
+
+
+def _returned(node):
+    description = node.description
+    if description.engine and ENGINE_LOST in description.engine.labels:
+        description = replace(description, engine=None)
+    status = replace(node.status, state=NodeState.READY, message="")
+    return replace(node, description=description, status=status)
 
 
 def _node(number):
