@@ -62,7 +62,7 @@ class Lingering:
                 if not (is_serving and self._residency.may_linger(task)):
                     continue
                 awaited = [slot]
-                if not self._context.start_first:
+                if slot.is_occupied and not self._context.start_first:
                     awaited = [other for other in slots if other is not slot]
                 drained_at = self._changed_at(self._view.nodes.require(task.node_id))
                 if not any(self._can_start(other, drained_at) for other in awaited):

@@ -10,7 +10,7 @@ from manager.scheduler.drain import rehearse_drain
 from manager.scheduler.report import report_rollout
 from swarm.contract import STICKY_LABEL
 from swarm.identity.ids import new_id
-from swarm.model import NodeAvailability, TaskState
+from swarm.model import NodeAvailability, TaskReason, TaskState
 
 ACTIVE, PAUSE, DRAIN = NodeAvailability.ACTIVE, NodeAvailability.PAUSE, NodeAvailability.DRAIN
 
@@ -21,7 +21,7 @@ def crowd(world, *specs):
         world.set_availability(node_id, PAUSE)
     for spec in specs:
         deploy(world, spec)
-    world.run(20)
+    world.run(60)
     for node_id in ("n2", "n3"):
         world.set_availability(node_id, ACTIVE)
 
@@ -170,3 +170,38 @@ def test_a_rehearsal_names_only_the_services_that_will_have_an_outage(world):
         ("web.1", "move", ""),
         ("web.2", "move", "once another replica serves elsewhere"),
     ]
+
+
+def test_a_kept_task_gives_its_slot_no_further_attempts(world):
+    crowd(world, world.spec("web", replicas=2, attempts=1))
+    behave(world, "rejected")
+    world.set_availability("n1", DRAIN)
+    world.run(60)
+    assert world.checker.counts["tasks created"] == 2 * 3
+
+
+def test_a_drain_does_not_wait_for_a_long_restart_delay(world):
+    crowd(world, world.spec("web", replicas=2, delay=3600))
+    behave(world, "never healthy")
+    world.set_availability("n1", DRAIN)
+    assert seconds_until(world, lambda: not load(world)) < 10
+
+
+def test_a_drain_waits_for_the_tasks_of_a_later_update(world, monkeypatch):
+    monkeypatch.setattr("support.managers.scheduling.agents.LISTEN_WAIT", 100_000)
+    crowd(world, world.spec("web", start_first=True))
+    behave(world, "listens late")
+    world.set_availability("n1", DRAIN)
+    world.run(40)
+    deploy(world, world.spec("web", start_first=True))
+    stays_available(world, 3, lambda: "n1" not in load(world))
+
+
+def test_a_task_whose_process_is_gone_is_not_the_one_that_stays(world):
+    crowd(world, world.spec("web", replicas=2))
+    first, last = running(world)
+    status = replace(last.status, reason=TaskReason.EXITED_UNATTENDED)
+    world.call(lambda tx: tx.update(replace(last, status=status)))
+    world.set_availability("n1", DRAIN)
+    world.run(0.1)
+    assert [task.id for task in serving(world)] == [first.id]

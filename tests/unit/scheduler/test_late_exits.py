@@ -4,6 +4,7 @@ import pytest
 from support.managers.scheduling.queries import deploy, end, running, status, tasks
 from support.managers.scheduling.services import labelled
 
+from manager.cluster.services import roll_back_service
 from swarm.contract import STICKY_LABEL
 from swarm.model import NodeAvailability, TaskState
 
@@ -109,3 +110,51 @@ def test_an_update_runs_although_the_old_task_has_succeeded(world):
     world.reconnect("n3")
     world.run(60)
     assert (status(world), len(running(world))) == ("completed", 1)
+
+
+def test_a_failure_counts_if_it_arrives_before_the_engine_is_reported_back(world):
+    deploy(world, make(world, attempts=1))
+    end(world, running(world)[0])
+    world.run(10)
+    world.hang_engine("n3")
+    end(world, running(world)[0])
+    world.run(60)
+    world.agents.reconnect("n3")
+    world.run(1)
+    world.announce_return("n3")
+    world.run(60)
+    assert (len(world.agents.started), running(world)) == (2, [])
+
+
+def test_a_task_that_its_node_no_longer_finds_uses_no_attempt(world):
+    """After a reboot, a node reports that as a failure to start."""
+    deploy(world, make(world, attempts=1))
+    for _ in range(2):
+        world.agents.started.clear()
+        end_unseen(world, FAILED)
+    assert len(running(world)) == 1
+
+
+def test_a_drained_node_gets_its_global_task_back_however_that_has_ended(world):
+    deploy(world, make(world, "global", condition="on_failure"))
+    world.agents.cut_off.add("n3")
+    end(world, running(world)[0], COMPLETE)
+    world.set_availability("n3", NodeAvailability.DRAIN)
+    world.run(1)
+    world.reconnect("n3")
+    world.set_availability("n3", NodeAvailability.ACTIVE)
+    world.run(10)
+    assert len(running(world)) == 1
+
+
+def test_a_rollback_still_starts_a_slot_that_had_succeeded(world):
+    deploy(world, make(world, condition="on_failure"))
+    end(world, running(world)[0], COMPLETE)
+    world.run(1)
+    world.set_availability("n3", NodeAvailability.PAUSE)
+    deploy(world, make(world, condition="on_failure"))
+    world.write(lambda tx: roll_back_service(tx, tx.services.require("web")))
+    world.run(5)
+    world.set_availability("n3", NodeAvailability.ACTIVE)
+    world.run(20)
+    assert (status(world), len(running(world))) == ("rollback_completed", 1)

@@ -650,5 +650,6 @@ class Checker:
             and self._world.revision_of(task.spec).condition == "on_failure"
             for task in tasks
         )
+        is_over |= self._exits.has_succeeded(slot)
         rule = "a slot keeps an old spec" if running else "a slot stays down"
         self.require(is_over, rule, slot, record)

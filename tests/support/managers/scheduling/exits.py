@@ -29,6 +29,19 @@ class ExitRules:
         is_current = engine is None or "overswarm.features" in engine.labels
         return is_current and task.id in self._world.agents.started
 
+    def has_succeeded(self, slot):
+        """Return whether the last task that ran in a slot has succeeded, and needs no restart."""
+        tasks = self._world.store.view.tasks.by_service(slot[0])
+        own = [task for task in tasks if slot[1] in {task.slot, task.node_id}]
+        started = [task for task in own if task.id in self._world.agents.started]
+        last = max(started, key=lambda task: task.meta.created_at, default=None)
+        if last is None or last.status.state is not TaskState.COMPLETE:
+            return False
+        service = self._world.store.view.services.require(slot[0])
+        is_current = last.spec.force_update == service.spec.task.force_update
+        is_final = self._world.revision_of(last.spec).condition != "any"
+        return bool(last.slot) and is_current and is_final and self.is_own_outcome(last)
+
     def check(self, old, new):
         if isinstance(new, Service) and old and old.spec != new.spec:
             self._successes = {k: it for k, it in self._successes.items() if k[0] != new.id}

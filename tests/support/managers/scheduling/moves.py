@@ -17,8 +17,8 @@ ENDLESS = "a drain waits for a replacement that cannot start"
 OWN_ENDS = {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
 
 RETRY_WINDOW = 30_000 * MS
-LONGEST_RETRY = 21_000 * MS
-"""The longest restart delay that can begin within the window, and end outside it."""
+LONGEST_BACKOFF = 15_000 * MS
+"""The most that the backoff adds to a restart delay that begins within the window."""
 PATIENCE = 75_000 * MS
 """The window for retries, and the time that the slowest tasks then need to stop and to start."""
 
@@ -100,9 +100,13 @@ class MoveRules:
 
     def _stopped(self, task):
         service = self._movable_service(task)
-        if service is None or task.id in self._ended_in_place(service):
+        if service is None:
             return
         is_start_first = self._world.revision_of(service.spec.task).start_first
+        if is_start_first and self._checker.versions.has_successor_finished(task):
+            return
+        if not (is_start_first or self._takers(service, task, is_start_first=True)):
+            return  # Its restart policy allows no replacement, or no further one.
         self._checker.counts[f"{'start' if is_start_first else 'stop'}-first drains"] += 1
         others = self._takers(service, task, is_start_first)
         starting = [it.id for it in others if self._can_start(it, self._drained_at[task.node_id])]
@@ -112,13 +116,6 @@ class MoveRules:
         self._checker.require(
             is_served or not starting or (is_race and not is_start_first), OUTAGE, task.id, starting
         )
-
-    def _ended_in_place(self, service):
-        """Return the IDs of the tasks whose restart policy allows no replacement."""
-        tasks = self._world.store.view.tasks.by_service(service.id)
-        is_start_first = self._world.revision_of(service.spec.task).start_first
-        once = {it.id for it in tasks if self._world.revision_of(it.spec).condition == "none"}
-        return set() if is_start_first else once
 
     def _takers(self, service, task, is_start_first):
         """Return the tasks that could take over from one on a drained node."""
@@ -138,7 +135,8 @@ class MoveRules:
         if node.spec.availability is NodeAvailability.DRAIN:
             return False
         has_failed = self._failed_at[task.service_id, task.slot] >= drained_at
-        is_late = self._world.now() - drained_at > RETRY_WINDOW - LONGEST_RETRY
+        delay = self._world.revision_of(task.spec).delay * 1000 * MS
+        is_late = self._world.now() + delay + RACE > drained_at + RETRY_WINDOW - LONGEST_BACKOFF
         return not (has_failed and is_late)
 
     def check_drains_end(self):
