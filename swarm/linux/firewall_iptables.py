@@ -55,6 +55,7 @@ _FIELDS: Final = {
     "--state": "state",
     "--ctstate": "state",
     "--ctorigdstport": "original_dport",
+    "--ctdir": "direction",
     "--u32": RAW_PAYLOAD,
     "--bytecode": RAW_PAYLOAD,
 }

@@ -5,11 +5,11 @@ A port whose file names its addresses or its clients gets no warning for what th
 
 from __future__ import annotations
 
-import contextlib
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from ipaddress import ip_network
+from functools import cached_property
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -20,12 +20,18 @@ from swarm.errors import HostError
 from swarm.linux.firewall import Filter
 from swarm.linux.firewall_reader import read_filters
 from swarm.settings import addressing, allowlists
+from swarmctl.cli.deploy.bridge_subnets import declared_subnets, pool_ranges
 from swarmctl.deploy.model import ClusterState, Project, Stack, StackService
 from swarmctl.deploy.ports import port_key, protocol_of
 from swarmctl.deploy.specs import labels_of
 from swarmctl.diagnose.local.firewall import Host, read_host
 from swarmctl.diagnose.local.firewall_changes import MESH
-from swarmctl.diagnose.local.firewall_compose import lost_rule, refusals, signature, users_filters
+from swarmctl.diagnose.local.firewall_compose import (
+    lost_rule,
+    restricting_rule,
+    signature,
+    users_filters,
+)
 from swarmctl.diagnose.local.firewall_connections import InboundConnection, Interface
 from swarmctl.migrate.options import Options
 
@@ -34,7 +40,6 @@ MAX_WARNINGS: Final = 20
 
 _BRIDGE: Final = "com.docker.network.bridge."
 _BINDING: Final = f"{_BRIDGE}host_binding_ipv4"
-_DEFAULT_SUBNETS: Final = "172.17.0.0-172.31.255.255"
 _FREE_PORT: Final = 32768
 _PING_SECONDS: Final = 30.0
 
@@ -51,6 +56,12 @@ class HostSettings:
     """Whether the host would forward IPv4 packets without the daemon."""
     lost_rules: dict[Hashable, str] = field(default_factory=dict)
     """The results of ``lost_rule``, which is too slow to repeat for each port of a range."""
+    restrictions: dict[Hashable, str] = field(default_factory=dict)
+    """The results of ``restricting_rule``, for the same reason."""
+
+    @cached_property
+    def pool_ranges(self) -> list[str]:
+        return pool_ranges(self.engine, self.host.neighbours, self.filters)
 
 
 def read_settings(engine_socket: str) -> HostSettings:
@@ -174,32 +185,26 @@ def _lost_protections(
     )
     if has_ipv6 and not has_proxy and not network.get("enable_ipv6"):
         yield "IPv6 clients reach it even without Docker's userland-proxy"
-    bridge = Interface(
-        network["driver_opts"].get(f"{_BRIDGE}name", "br-0"), _subnet(network, engine)
-    )
-    restrictions: set[str] = set()
-    for uplink in settings.host.uplinks:
+    name = network["driver_opts"].get(f"{_BRIDGE}name", "br-0")
+    filters, host = settings.filters, settings.host
+    declared = declared_subnets(network, engine)
+    local = [*host.local, *declared]
+    spreads = has_ipv6 or len(cluster.nodes) > 1
+    restriction = ""
+    for uplink, subnet in product(host.uplinks, declared or settings.pool_ranges):
         number = str(port.published_port or _FREE_PORT)
         after = InboundConnection(uplink=uplink, mesh=MESH, protocol=protocol_of(port), port=number)
-        before = replace(after, mesh=bridge if has_nat else None, target_port=str(port.target_port))
+        bridge = Interface(name, subnet) if has_nat else None
+        before = replace(after, mesh=bridge, target_port=str(port.target_port))
         if port.publish_mode == PUBLISH_MODE_HOST:
-            after = replace(before, mesh=settings.host.dockers_mesh)
-        key = signature(settings.filters, before), signature(settings.filters, after)
+            after = replace(before, mesh=host.dockers_mesh)
+        key = signature(filters, before), signature(filters, after)
         if key not in settings.lost_rules:
-            settings.lost_rules[key] = lost_rule(
-                settings.filters, before, after, settings.host.local
-            )
+            settings.lost_rules[key] = lost_rule(filters, before, after, local)
         if rule := settings.lost_rules[key]:
             yield f"{rule} no longer matches it"
-        restrictions |= refusals(settings.filters, before)
-    if restrictions and (has_ipv6 or len(cluster.nodes) > 1):
-        yield f"{min(restrictions)} covers neither other nodes nor IPv6"
-
-
-def _subnet(network: Json, engine: Options) -> str:
-    """Return the IPv4 range in which a bridge's containers are, or "" if it could be any."""
-    for pool in network.get("ipam", {}).get("config", ()):
-        if "." in pool.get("subnet", ""):
-            with contextlib.suppress(ValueError):
-                return str(ip_network(pool["subnet"], strict=False))
-    return "" if engine.values("default-address-pools") else _DEFAULT_SUBNETS
+        if spreads and key not in settings.restrictions:
+            settings.restrictions[key] = restricting_rule(filters, before, local)
+        restriction = restriction or settings.restrictions.get(key, "")
+    if restriction:
+        yield f"{restriction} covers neither other nodes nor IPv6"

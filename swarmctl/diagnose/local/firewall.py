@@ -52,6 +52,8 @@ class Host:
     local: list[str] = field(default_factory=list)
     """The host's own addresses, and the subnets of its containers."""
     dockers_mesh: Interface = _DOCKERS_DEFAULT_MESH
+    neighbours: list[IPv4Network] = field(default_factory=list)
+    """The uplinks' subnets, unless the host has the first address, as on a bridge of Docker's."""
 
     def to_mesh(self, protocol: str = "tcp") -> list[InboundConnection]:
         """Return one simulated client connection to the routing mesh per uplink interface."""
@@ -117,6 +119,8 @@ def read_host() -> Host:
         else:
             host.local.append(entry["local"])
             host.uplinks.append(Interface(name, entry["local"]))
+            if subnet.num_addresses > 1 and entry["local"] != str(subnet[1]):
+                host.neighbours.append(subnet)
         if name == _DOCKERS_BRIDGE:
             # Docker's mesh has the first address after the bridge's own.
             host.dockers_mesh = Interface(name, str(subnet.network_address + 2))

@@ -1,7 +1,8 @@
 """Finds the firewall rules that protect a port under Compose, but not once a service publishes it.
 
 Docker forwards a port to a bridge and the container's own port. The routing mesh has another
-interface and address, and keeps the published port. This module does no I/O.
+interface and address, and keeps the published port. A rule protects a port if it drops any packet
+of the handshake, including the reply. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -18,6 +19,12 @@ from swarmctl.diagnose.local.firewall_connections import InboundConnection, samp
 
 MAX_RULES: Final = 3
 """Number of rules that one warning quotes."""
+
+
+_CLIENT_PORT: Final = "45000"
+"""A typical port of a client. A rule for some other port in that range protects nothing."""
+_METADATA_SERVICE: Final = "169.254.169.254"
+"""An address that firewalls often keep containers from, but which is never a client."""
 
 
 def users_filters(filters: Sequence[Filter]) -> Iterator[Filter]:
@@ -40,12 +47,22 @@ def lost_rule(
     local: Sequence[str],
 ) -> str:
     """Describe the rules that may turn a client away ``before``, but not ``after``."""
-    for client in sample_clients(filters, (before, after), local):
+    for client in sample_clients(filters, (before, after), (*local, _METADATA_SERVICE)):
         later = replace(after, client=client)
         if verdict(filters, later) != DROP:
             earlier = replace(before, client=client)
-            if lost := refusals(filters, earlier) - refusals(filters, later):
-                return " or ".join(sorted(lost)[:MAX_RULES])
+            if lost := _drops(filters, earlier) - _drops(filters, later):
+                return " or ".join(sorted({rule for _, rule in lost})[:MAX_RULES])
+    return ""
+
+
+def restricting_rule(
+    filters: Sequence[Filter], connection: InboundConnection, local: Sequence[str]
+) -> str:
+    """Describe a rule that may turn some remote client away, if there is one."""
+    for client in sample_clients(filters, (connection,), (*local, _METADATA_SERVICE)):
+        if rules := refusals(filters, replace(connection, client=client)):
+            return min(rules)
     return ""
 
 
@@ -58,12 +75,19 @@ def signature(filters: Sequence[Filter], connection: InboundConnection) -> Hasha
 
 
 def refusals(filters: Sequence[Filter], connection: InboundConnection) -> set[str]:
-    """Describe the rules that may drop the first packet of a connection."""
+    """Describe the rules that may drop a packet of a connection's handshake."""
+    return {rule for _, rule in _drops(filters, connection)}
+
+
+def _drops(filters: Sequence[Filter], connection: InboundConnection) -> set[tuple[str, str]]:
+    """Return each rule that may drop a packet, preceded by the TCP flags of that packet."""
     found = set()
     for table in filters:
-        packet = next(connection.packets(table), None)
-        if packet is not None and packet["tcp_flags"] == "syn":
-            found |= {table.describe(rule) for rule in table.walk(packet) if rule.target == DROP}
+        for packet in connection.packets(table):
+            flags = packet["tcp_flags"]
+            typical = {**packet, "dport" if flags == "syn,ack" else "sport": _CLIENT_PORT}
+            rules = [rule for rule in table.walk(typical) if rule.target == DROP]
+            found |= {(flags, table.describe(rule)) for rule in rules}
     return found
 
 

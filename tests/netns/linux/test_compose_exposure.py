@@ -23,23 +23,40 @@ for chain in DOCKER-USER DOCKER; do iptables -N $chain; iptables -A FORWARD -j $
 iptables -A DOCKER -o br-+ -j DROP
 """
 USER = "iptables -A DOCKER-USER -i eth0 ! -s 203.0.113.0/24 -p tcp -j DROP"
+REPLY = "iptables -A DOCKER-USER ! -d 203.0.113.0/24 -j DROP"
+EGRESS = "iptables -A DOCKER-USER -i br-+ -j DROP"
+NFT = "nft add table inet f; nft 'add chain inet f c { type filter hook forward priority 0; }'; nft"
+LAN = "ip address add 192.168.17.5/24 dev eth0;"
+POOL = ["--default-address-pool", "base=10.8.0.0/14,size=24"]
+OWN_SUBNET = {"ipam": {"config": [{"subnet": "fd00::/64"}, {"subnet": "10.5.0.0/24"}]}}
 LOST = "no longer matches it"
 
 
 def warnings(
-    monkeypatch, *, rules="", engine=(), defaults=(), nodes=1, socket="", ipv6=False, **service
+    monkeypatch,
+    *,
+    rules="",
+    engine=(),
+    file=(),
+    defaults=(),
+    network=(),
+    nodes=1,
+    socket="",
+    ipv6=False,
+    **service,
 ):
     subprocess.run(["sh", "-ec", SETUP + rules], check=True)
     settings = replace(
         exposure.read_settings(""),
-        engine=Options(engine, {}),
+        engine=Options(engine, dict(file)),
         bridge_defaults=dict(defaults),
         forwards=False,
     )
     if not socket:
         monkeypatch.setattr(exposure, "read_settings", lambda _: settings)
     service = {"image": "db", "ports": [PORT], "networks": {"default": None}} | service
-    config = {"name": "shop", "services": {"db": service}, "networks": {"default": {"name": "n"}}}
+    default = {"name": "n", **dict(network)}
+    config = {"name": "shop", "services": {"db": service}, "networks": {"default": default}}
     project = Project(config, "/shop")
     members = {f"n{number}": Node(id=f"n{number}") for number in range(nodes)}
     networks = {"ingress": Network(spec={"ingress": True, "ipv6_enabled": ipv6})}
@@ -77,6 +94,63 @@ def warnings(
         ({"rules": f"{USER} -d 172.16.0.0/12"}, ""),
         ({"rules": f"{USER} -m conntrack --ctorigdstport 8080"}, ""),
         ({"rules": USER, "nodes": 2}, "other nodes"),
+        # Replies
+        ({"rules": f"{REPLY} -s 172.25.0.0/24"}, LOST),
+        ({"rules": f"{REPLY} -s 10.5.0.0/24", "network": OWN_SUBNET}, LOST),
+        ({"rules": f"{REPLY} -s 172.25.0.0/24", "network": OWN_SUBNET}, ""),
+        ({"rules": f"{EGRESS} -d 10.5.0.0/24", "network": OWN_SUBNET}, ""),
+        ({"rules": f"{REPLY} -s 172.16.0.0/12"}, ""),
+        ({"rules": f"{REPLY} -s 172.16.0.0/12", "nodes": 2}, "other nodes"),
+        ({"rules": f"{REPLY} -p tcp --sport 80"}, LOST),
+        ({"rules": f"{REPLY} -p tcp --sport 81"}, ""),
+        ({"rules": f"{REPLY} -i br-+".replace("DROP", "REJECT")}, LOST),
+        ({"rules": f"{EGRESS} -m conntrack --ctdir REPLY"}, LOST),
+        ({"rules": f"{EGRESS} -m conntrack --ctdir ORIGINAL"}, ""),
+        ({"rules": f"{EGRESS} -m conntrack --ctstate NEW"}, ""),
+        ({"rules": f"{EGRESS} -d 169.254.169.254", "nodes": 2}, ""),
+        ({"rules": f"{EGRESS} -p tcp -m multiport --dports 25,51413", "nodes": 2}, ""),
+        ({"rules": f"{EGRESS} -p tcp ! --dport 443"}, LOST),
+        ({"rules": "iptables -t raw -A PREROUTING -s 172.25.0.0/24 -j DROP"}, LOST),
+        (
+            {"rules": f"{NFT} add rule inet f c ip saddr 172.25.0.0/24 ct direction reply reject"},
+            LOST,
+        ),
+        ({"rules": f"{NFT} add rule inet f c ip saddr 172.25.0.0/24 ct state new drop"}, ""),
+        (
+            {
+                "rules": "iptables -A OUTPUT -p tcp --sport 8080 -j DROP",
+                "engine": ["--iptables=false"],
+            },
+            LOST,
+        ),
+        # Address pools
+        ({"rules": f"{USER} -d 192.168.16.0/20"}, LOST),
+        ({"rules": f"{REPLY} -s 192.168.0.0/16"}, LOST),
+        ({"rules": f"{REPLY} -s 192.168.1.0/24"}, ""),
+        ({"rules": f"{LAN} {USER} -d 192.168.16.0/20"}, ""),
+        ({"rules": f"{LAN} {USER} -d 192.168.0.0/16"}, LOST),
+        ({"rules": f"{USER} ! -d 172.16.0.0/12"}, ""),
+        ({"rules": f"ip address add 172.20.9.7/24 dev eth0; {USER} -d 172.20.0.0/16"}, ""),
+        ({"rules": f"ip address add 172.20.0.1/16 dev eth0; {USER} -d 172.20.0.0/16"}, LOST),
+        ({"rules": f"ip address add 172.20.9.7/12 dev eth0; {USER} --dport 80"}, LOST),
+        ({"rules": f"{REPLY} -s 10.9.7.0/24", "engine": POOL}, LOST),
+        ({"rules": f"{REPLY} -s 172.25.0.0/24", "engine": POOL}, ""),
+        (
+            {
+                "rules": f"{USER} -d 10.9.7.0/24",
+                "file": {"default-address-pools": [{"base": "10.9.0.0/16", "size": 24}]},
+            },
+            LOST,
+        ),
+        (
+            {
+                "rules": f"{USER} -d 10.7.0.0/24",
+                "engine": ["--bip=10.7.0.1/24"],
+                "network_mode": "bridge",
+                "networks": {},
+            },
+            LOST,
+        ),
     ],
 )
 def test_a_port_that_becomes_more_open_gets_a_warning(own_ports, monkeypatch, case, text):
