@@ -23,6 +23,7 @@ from typing import Final
 
 import structlog
 
+from agent.api import old_processes
 from agent.config import Options
 from agent.engines.detect import SOCKETS
 from agent.keeper.keeper import SocketKeeper
@@ -31,6 +32,7 @@ from agent.lifecycle import processes
 from agent.lifecycle.api_process import ApiProcess
 from agent.lifecycle.side_jobs import SIDE_JOBS
 from swarm.contract import DAEMON_SOCKET, DOCKER_SOCKET, EXEC_STREAMS_DIRECTORY
+from swarm.docker.tls_port import TlsPort, announce
 from swarm.errors import HostError
 from swarm.net.sockets import join_address, listen_dual_stack, listen_tcp, listen_unix, split_target
 from swarm.util.backoff import Backoff
@@ -127,6 +129,9 @@ class DockerSocket:
 
     async def run_detached(self) -> None:
         """Until cancelled, serve local clients from a process that outlives this daemon."""
+        remote, _ = await self._open_port()
+        if remote is not None:
+            remote.close()  # It stays closed for now, but its settings already apply.
         while True:
             if self._listener is not None:
                 listener = self._listener.fileno()
@@ -137,6 +142,14 @@ class DockerSocket:
     async def run(self) -> None:
         """Run the API process whenever clients connect. Cancellation retires the process."""
         await self._process.retire()
+        remote, port = await self._open_port()
+        enforcing = asyncio.create_task(old_processes.enforce(self._path.parent, port))
+        try:
+            await self._serve_sockets(remote)
+        finally:
+            enforcing.cancel()
+
+    async def _serve_sockets(self, remote: socket.socket | None) -> None:
         if self._listener is None:
             return
         local = self._listener.fileno()
@@ -146,19 +159,34 @@ class DockerSocket:
             return
         bind = partial(self._listen_remotely, *self._remote)
         with contextlib.ExitStack() as stack:
-            try:
-                remote = stack.enter_context(await bind())
-            except HostError as error:
-                log.warning("engineapi.remote.unavailable", reason=str(error))
+            if remote is None:
                 async with asyncio.TaskGroup() as group:
                     only_local = group.create_task(self._serve(command, [local]))
-                    remote = stack.enter_context(await SIDE_JOBS.listen("api-addr", bind))
+                    remote = await SIDE_JOBS.listen("api-addr", bind)
+                    stack.enter_context(remote)
                     only_local.cancel()  # Its clients move to the process that has both sockets.
                 log.info("engineapi.remote.available", address=join_address(*self._remote))
+            else:
+                stack.enter_context(remote)
             command += ["--tls-fd", str(remote.fileno())]
             if self._tls:
                 command += ["--tls-files", *map(str, self._tls)]
             await self._serve(command, [local, remote.fileno()])
+
+    async def _open_port(self) -> tuple[socket.socket | None, TlsPort]:
+        """Try to open the TLS port, and tell the retired processes whom this daemon admits."""
+        remote = None
+        if self._remote is not None and self._listener is not None:
+            try:
+                remote = await self._listen_remotely(*self._remote)
+            except HostError as error:
+                log.warning("engineapi.remote.unavailable", reason=str(error))
+        port = TlsPort() if remote is None else TlsPort.of(remote, self._tls)
+        try:
+            announce(self._path.parent, port)
+        except OSError as error:
+            log.warning("engineapi.remote.unannounced", reason=str(error))
+        return remote, port
 
     async def _serve(self, command: Sequence[str], descriptors: Sequence[int]) -> None:
         backoff = Backoff(RESTART_PAUSE, MAX_RESTART_PAUSE)

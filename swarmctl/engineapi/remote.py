@@ -1,7 +1,8 @@
 """Serves Docker's API to remote clients over TLS, if the daemon is configured to do so.
 
 This module provides :mod:`swarmctl.engineapi.remote_listener` with its credentials, and with the
-swarm's list of valid client certificates.
+swarm's list of valid client certificates. Once the process has retired, it also passes on the
+settings of each later daemon (:mod:`swarm.docker.tls_port`).
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ import structlog
 
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
-from swarm.docker.tls_files import TlsFiles
+from swarm.docker import tls_port
+from swarm.docker.tls_files import TlsFiles, authorities
 from swarm.errors import HostError
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import Credentials
@@ -36,13 +38,19 @@ TRUST_SECONDS: Final = 30.0
 """How long to trust the cached list of valid certificates while the managers are unavailable."""
 
 RENEWAL_SECONDS: Final = 300.0
-"""Interval between renewals of the server certificate. A renewal also picks up a new root CA."""
+"""Interval between renewals of the server certificate. A new root CA causes one at once."""
 
 RETRY_SECONDS: Final = 2.0
 """Pause after the server could not start, as on a worker or a locked manager."""
 
 SWARM_SECONDS: Final = 5.0
 """How long the first clients wait for the swarm's root CA if the operator has a CA too."""
+
+ANNOUNCEMENT_POLL_SECONDS: Final = 0.5
+"""Interval at which a retired process looks for the settings of a later daemon."""
+
+FILES_SECONDS: Final = 5.0
+"""How long a retired process waits for a later daemon's TLS files before it cuts its clients."""
 
 log = structlog.get_logger(component="engineapi")
 
@@ -58,6 +66,7 @@ class RemoteAccess:
         connections: serves the decrypted connections.
         names: additional names and addresses at which clients reach this host.
         tls_files: the operator's own CA, certificate and key, if any.
+        run_dir: the directory in which later daemons announce their settings.
     """
 
     def __init__(
@@ -67,12 +76,16 @@ class RemoteAccess:
         connections: Connections,
         names: Collection[str],
         tls_files: Sequence[Path] = (),
+        run_dir: Path | None = None,
     ) -> None:
         self._socket = listener
         self._daemon = daemon
         self._connections = connections
         self._names = (listener.getsockname()[0], *names)
         self._files = TlsFiles(*tls_files) if tls_files else None
+        self._run_dir = run_dir
+        self._announcement = run_dir and tls_port.announcement_id(run_dir)
+        self._server: RemoteListener | None = None
         self._stopping = Interrupt()
         self._closed = asyncio.Event()
         self._clients: set[asyncio.Task[None]] = set()
@@ -82,6 +95,8 @@ class RemoteAccess:
             with self._socket:
                 await self._stopping.run_until_set(self._accept(group))
             self._closed.set()
+            if self._server is not None and self._run_dir is not None:
+                await self._follow_daemons(self._server, self._run_dir)
 
     async def stop_accepting(self) -> None:
         """Release the port. Connected clients stay for as long as they have access."""
@@ -92,6 +107,19 @@ class RemoteAccess:
         """Wait until the remaining clients have received their last bytes."""
         if self._clients:
             await asyncio.wait(self._clients)
+
+    async def _follow_daemons(self, server: RemoteListener, run_dir: Path) -> None:
+        """Cut off the clients that each later daemon would not admit, until cancelled."""
+        while True:
+            announcement = tls_port.announcement_id(run_dir)
+            if announcement != self._announcement:
+                self._announcement = announcement
+                port = tls_port.read_announcement(run_dir)
+                try:
+                    server.keep_admitted(port, await _load_authorities(port.files))
+                except (HostError, TimeoutError):  # That daemon turns all clients away.
+                    server.keep_admitted(tls_port.TlsPort(), ())
+            await asyncio.sleep(ANNOUNCEMENT_POLL_SECONDS)
 
     async def _accept(self, group: asyncio.TaskGroup) -> None:
         while True:
@@ -162,7 +190,7 @@ class RemoteAccess:
             self._clients.add(task)
             task.add_done_callback(self._clients.discard)
 
-        return RemoteListener(
+        self._server = RemoteListener(
             self._socket.dup(),
             credentials,
             self._connections,
@@ -170,6 +198,7 @@ class RemoteAccess:
             spawn,
             operator=operator,
         )
+        return self._server
 
     async def _follow(self, server: RemoteListener, node_id: str) -> None:
         """Keep the access of a swarm's clients current, and end it when this node leaves."""
@@ -188,12 +217,14 @@ class RemoteAccess:
         clock = asyncio.get_running_loop().time
         renew_at = clock() + RENEWAL_SECONDS
         trusted_until = clock() + TRUST_SECONDS
+        root: bytes | None = None
         while True:
             try:
                 cluster = await self._daemon.cluster()
-                if clock() > renew_at:
+                if clock() > renew_at or root not in {None, cluster.root_ca.ca_cert}:
                     server.reload(await self._credentials(await self._daemon.info()))
                     renew_at = clock() + RENEWAL_SECONDS
+                root = cluster.root_ca.ca_cert
                 server.update(cluster)
                 trusted_until = clock() + TRUST_SECONDS
             except RefusedError as error:
@@ -210,6 +241,13 @@ class RemoteAccess:
         request = scheduler_pb2.IssueServerCertificateRequest(csr=csr, names=sorted(names))
         answer = await self._daemon.certificates.IssueServerCertificate(request)
         return Credentials(root_pem=answer.root, cert_pem=answer.certificate, key_pem=key)
+
+
+async def _load_authorities(files: TlsFiles | None) -> set[bytes]:
+    if files is None:
+        return set()
+    async with asyncio.timeout(FILES_SECONDS):
+        return authorities(await asyncio.to_thread(files.load))
 
 
 def _log_outage(error: RefusedError) -> None:

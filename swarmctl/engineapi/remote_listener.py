@@ -11,26 +11,28 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Container, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Container, Coroutine
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 import structlog
 from cryptography import x509
 
 from swarm.api.docker.swarmkit import objects_pb2
 from swarm.docker.tls_files import authorities
+from swarm.docker.tls_port import TlsPort
 from swarm.identity.certs import CertificateError, Credentials, Identity, Role, identity_of
 from swarm.identity.origin import OPERATOR_ROLE, Origin
 from swarm.net.limiter import PatientLimiter
 from swarm.net.listener import CloseReason, ListenerLimits, TlsListener
 from swarm.net.relay import CLOSE_TIMEOUT, RelayConnection, TlsConnection, relay
 from swarm.net.sockets import TcpTimers
-from swarm.net.tls import peer_chain
 from swarmctl.engineapi.access import reading_request
+from swarmctl.engineapi.client_chain import ClientChain
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.transport.connection import HEAD_SECONDS, Connections
 from swarmctl.engineapi.transport.exchange import Exchange, format_refusal
@@ -76,6 +78,17 @@ class _User(NamedTuple):
     expires: datetime
 
 
+class _Client(NamedTuple):
+    """A connected client."""
+
+    stream: Stream
+    """The HTTP server's end of the connection."""
+    certificate: x509.Certificate
+    chain: ClientChain | None
+    """The way to the operator's CA, or None for a client of the swarm."""
+    address: str
+
+
 class RemoteListener(TlsListener):
     """A TLS listener that accepts only clients whose certificate grants Docker API access.
 
@@ -102,15 +115,16 @@ class RemoteListener(TlsListener):
         self._handshakes = PatientLimiter(MAX_HANDSHAKES, HANDSHAKE_PATIENCE)
         self._operator = operator
         self._authorities = authorities(operator) if operator else set()
-        self._verified: set[x509.Certificate] = set()
+        self._verified: dict[x509.Certificate, ClientChain] = {}
         """The operator's clients so far. A resumed TLS 1.2 session has no chain to verify."""
         self._roots = credentials.root_pem
         self.reload(credentials)
         self._connections = connections
         self._cluster = cluster
         self._spawn = spawn
-        self._streams: dict[RelayConnection, Stream] = {}
-        """The HTTP server's end of each client's connection."""
+        self._clients: dict[RelayConnection, _Client] = {}
+        self._server_addresses = WeakKeyDictionary[RelayConnection, tuple[str, int]]()
+        """The address and port to which each client has connected."""
         self._cluster_id = ""
         self._names: dict[str, str] = {}
         """The user-assigned names of the valid client certificates, keyed by common name."""
@@ -167,9 +181,25 @@ class RemoteListener(TlsListener):
             if name in members:
                 self._cut(client)
 
+    def keep_admitted(self, port: TlsPort, trusted: Collection[bytes]) -> None:
+        """Cut off the clients that a later daemon's port would not admit.
+
+        ``trusted`` are the CAs in its files. :meth:`update` covers the swarm's own rules.
+        """
+        now = datetime.now(UTC)
+        for connection, client in tuple(self._clients.items()):
+            if client.chain is None:
+                is_valid = now <= client.certificate.not_valid_after_utc
+            else:
+                is_valid = client.chain.leads_to(trusted, now)
+            if not (is_valid and port.listens_on(*self._server_addresses[connection])):
+                subject = client.certificate.subject.rfc4514_string()
+                log.info("remote.access.ended", client=f"{subject} at {client.address}")
+                self._cut(connection)
+
     def _cut(self, client: RelayConnection) -> None:
         """Close a connection, without making it look as if the client had left."""
-        self._streams[client].abandon()
+        self._clients[client].stream.abandon()
         client.abort()
 
     async def _serve(self, sock: socket.socket, peer: Any) -> None:
@@ -184,6 +214,7 @@ class RemoteListener(TlsListener):
 
     async def _handshake(self, client: TlsConnection, sock: socket.socket, address: str) -> bool:
         client.half_open = True  # A request and a half-close may arrive with the handshake.
+        self._server_addresses[client] = sock.getsockname()[:2]
         return await super()._handshake(client, sock, address)
 
     async def _turn_away(self, client: TlsConnection, error: ssl.SSLError, /) -> None:
@@ -201,7 +232,7 @@ class RemoteListener(TlsListener):
             return
         if identity is None:
             origin = Origin(certificate.subject.rfc4514_string(), "", OPERATOR_ROLE, address)
-            await self._serve_http(client, partial(_attribute_change, origin))
+            await self._serve_http(client, certificate, address, partial(_attribute_change, origin))
             return
         if identity.node_id not in self._names:  # The certificate may be new.
             with contextlib.suppress(RefusedError):
@@ -216,7 +247,8 @@ class RemoteListener(TlsListener):
             user = _User(identity, origin, certificate.not_valid_after_utc)
             self._members[client] = identity.node_id
             try:
-                await self._serve_http(client, partial(self._authorise, client, user))
+                authorise = partial(self._authorise, client, user)
+                await self._serve_http(client, certificate, address, authorise)
             finally:
                 del self._members[client]
                 self._leaving.discard(client)
@@ -236,26 +268,40 @@ class RemoteListener(TlsListener):
     def _is_from_operator(self, certificate: x509.Certificate, session: ssl.SSLObject) -> bool:
         """Return whether a certificate leads to the operator's CAs, and has not expired since."""
         now = datetime.now(UTC)
-        self._verified = {known for known in self._verified if now <= known.not_valid_after_utc}
+        self._verified = {
+            known: chain
+            for known, chain in self._verified.items()
+            if now <= known.not_valid_after_utc
+        }
         if session.session_reused:
             return certificate in self._verified
-        if self._authorities.isdisjoint(peer_chain(session, is_verified=True)):
+        chain = ClientChain.of(session)
+        if self._authorities.isdisjoint(chain.verified):
             return False
-        self._verified.add(certificate)
+        self._verified[certificate] = chain
         return True
 
     async def _serve_http(
-        self, client: TlsConnection, authorise: Callable[[Exchange], None]
+        self,
+        client: TlsConnection,
+        certificate: x509.Certificate,
+        address: str,
+        authorise: Callable[[Exchange], None],
     ) -> None:
         """Relay the decrypted connection to the HTTP server."""
         relay_end, server_end = socket.socketpair()
-        self._streams[client] = self._connections.add(server_end, authorise)
+        self._clients[client] = _Client(
+            self._connections.add(server_end, authorise),
+            certificate,
+            self._verified.get(certificate),
+            address,
+        )
         try:
             plain = RelayConnection()
             await plain.adopt(relay_end)
             await relay(client, plain, first_byte=self.limits.first_byte, is_patient=True)
         finally:
-            del self._streams[client]
+            del self._clients[client]
 
     def _authorise(self, client: TlsConnection, user: _User, exchange: Exchange) -> None:
         """Check one request, and log it unless it only reads.

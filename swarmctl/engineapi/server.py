@@ -96,7 +96,12 @@ class ApiServer:
                 from swarmctl.engineapi.remote import RemoteAccess  # TLS takes time to load
 
                 access = RemoteAccess(
-                    self._remote, daemon, connections, self._names, self._tls_files
+                    self._remote,
+                    daemon,
+                    connections,
+                    self._names,
+                    self._tls_files,
+                    self._daemon.parent,
                 )
                 spawn(access.run())
 

@@ -108,6 +108,7 @@ class Connections:
         """Pass on the requests that can move, and break off other streams that might never end.
 
         A remote client's stream can never move, so it stays here unless that client reconnects.
+        :mod:`swarmctl.engineapi.remote` cuts it if the client loses its access.
         """
         for exchange in tuple(self._exchanges):
             await successor.wait_writable()

@@ -21,6 +21,7 @@ from support.docker.operator_ca import OperatorCa
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
 from swarm.contract import DOCKER_SOCKET
+from swarm.docker.tls_port import TlsPort
 from swarm.identity.authority import new_key_and_csr
 from swarm.net.sockets import listen_tcp, listen_unix
 from swarm.net.tls import load_cert_chain
@@ -152,6 +153,54 @@ async def test_an_open_connection_ends_with_its_certificate(swarm, port, end, mo
         monkeypatch.setattr(remote_listener, "datetime", future)
         writer.write(ping)
         assert (await reader.read()).startswith(b"HTTP/1.1 403")
+    writer.close()
+
+
+async def test_an_open_connection_ends_with_the_root_ca(swarm, port, monkeypatch):
+    context = await certificate(swarm, "laptop", docker="full")
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+    writer.write(b"HEAD /_ping HTTP/1.1\r\n\r\n")
+    await reader.readuntil(b"\r\n\r\n")
+    root = OperatorCa().pem  # A real rotation waits for agents, and this swarm has none.
+    credentials = remote.RemoteAccess._credentials
+
+    async def with_new_root(*arguments):
+        return replace(await credentials(*arguments), root_pem=root)
+
+    async def rotated(daemon):
+        shown = await cluster(daemon)
+        shown.root_ca.ca_cert = root
+        return shown
+
+    cluster = Daemon.cluster
+    monkeypatch.setattr(remote.RemoteAccess, "_credentials", with_new_root)
+    monkeypatch.setattr(Daemon, "cluster", rotated)
+    async with asyncio.timeout(remote.RENEWAL_SECONDS / 5):
+        assert await reader.read() == b""
+    writer.close()
+
+
+@pytest.mark.parametrize("change", ["closed", "expired"])
+async def test_a_swarms_client_is_judged_by_later_settings(swarm, port, change, monkeypatch):
+    listeners = []
+    listen = remote.RemoteAccess._listen
+    monkeypatch.setattr(
+        remote.RemoteAccess,
+        "_listen",
+        lambda *args: listeners.append(listen(*args)) or listeners[0],
+    )
+    context = await certificate(swarm, "laptop", docker="full")
+    reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
+    same = TlsPort(("127.0.0.1",), port)
+    for _ in ("before", "after"):
+        writer.write(b"HEAD /_ping HTTP/1.1\r\n\r\n")
+        assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
+        listeners[0].keep_admitted(same, ())
+    if change == "expired":
+        future = SimpleNamespace(now=lambda _: datetime(2999, 1, 1, tzinfo=UTC))
+        monkeypatch.setattr(remote_listener, "datetime", future)
+    listeners[0].keep_admitted(TlsPort() if change == "closed" else same, ())
+    assert await reader.read() == b""
     writer.close()
 
 

@@ -38,6 +38,10 @@ class OperatorCa:
         key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
         return self._sign(name, key, extensions, days) + self._chain, key_pem
 
+    def renew(self, *extensions, days=9):
+        """Return another certificate for the name and key of this root CA."""
+        return self._sign(self._name, self._key, extensions, days)
+
     def write_server_files(self, directory):
         files = TlsFiles(directory / "ca.pem", directory / "cert.pem", directory / "key.pem")
         for path, content in zip(files, (self.pem, *self.issue(purpose="server")), strict=True):
