@@ -31,7 +31,7 @@ EMULATED_SECONDS = 4 * 3600
 The emulated machine has limits of its own, for each test and for silence.
 """
 
-SHARED_LABS = ("cluster", "joined", "guests")
+SHARED_LABS = ("cluster", "joined", "guests", "shared_engines")
 """Fixtures that tests in several files share."""
 
 LONGEST = (

@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support.docker.docker_clients import DockerLab, docker_lab
+from support.docker.docker_clients import DockerLab
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
@@ -42,7 +42,8 @@ networks:
 PAGE = "hello from docker"
 
 
-def test_a_project_on_external_networks(tmp_path: Path) -> None:
+def test_a_project_on_external_networks(docker_cluster: DockerLab, tmp_path: Path) -> None:
+    lab = docker_cluster
     if shutil.which("docker-compose") is None:
         pytest.fail("install Docker Compose: deploy/packages.sh compose")
     file = tmp_path / "compose.yml"
@@ -60,22 +61,20 @@ def test_a_project_on_external_networks(tmp_path: Path) -> None:
         fetch = (*run, "wget", "-qO-", f"http://{name}/")
         return eventually(lambda: lab.lab.run("m1", *fetch).stdout, bool).strip()
 
-    with docker_lab("comp", "m1", "w1") as lab:
-        lab.form("m1", "w1")
-        for network in ("blue", "green"):
-            lab.docker("m1", "network", "create", "-d", "overlay", "--attachable", network)
+    for network in ("blue", "green"):
+        lab.docker("m1", "network", "create", "-d", "overlay", "--attachable", network)
+    compose("up", "-d")
+    for service, name in (("client", "www"), ("client", "db"), ("web", "db")):
+        assert compose("exec", "-T", service, "wget", "-qO-", f"http://{name}/") == PAGE
+    for network, name in (("blue", "web"), ("blue", "www"), ("green", "db"), ("green", "web")):
+        assert page(lab, network, name) == PAGE
+    containers = lab.docker("w1", "ps", "-q", "--no-trunc")
+    for before in ("up", "stop"):
+        compose(before, *(("-d",) if before == "up" else ("-t", "1")))
         compose("up", "-d")
-        for service, name in (("client", "www"), ("client", "db"), ("web", "db")):
-            assert compose("exec", "-T", service, "wget", "-qO-", f"http://{name}/") == PAGE
-        for network, name in (("blue", "web"), ("blue", "www"), ("green", "db"), ("green", "web")):
-            assert page(lab, network, name) == PAGE
-        containers = lab.docker("w1", "ps", "-q", "--no-trunc")
-        for before in ("up", "stop"):
-            compose(before, *(("-d",) if before == "up" else ("-t", "1")))
-            compose("up", "-d")
-            assert lab.docker("w1", "ps", "-q", "--no-trunc") == containers, "nothing has changed"
-        compose("restart", "-t", "1", "web")
-        assert page(lab, "blue", "www") == PAGE
-        compose("down", "-t", "1")
-        assert lab.docker("w1", "ps", "-aq") == ""
-        lab.docker("m1", "network", "rm", "blue", "green")
+        assert lab.docker("w1", "ps", "-q", "--no-trunc") == containers, "nothing has changed"
+    compose("restart", "-t", "1", "web")
+    assert page(lab, "blue", "www") == PAGE
+    compose("down", "-t", "1")
+    assert lab.docker("w1", "ps", "-aq") == ""
+    lab.docker("m1", "network", "rm", "blue", "green")

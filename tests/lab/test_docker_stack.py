@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
 
 import docker
 import pytest
 from docker.types import EndpointSpec
-from support.docker.docker_clients import DockerLab, docker_lab
+from support.docker.docker_clients import DockerLab
 from support.docker.network_plugin import network_plugin
 
 from swarm.contract import DOCKER_SOCKET
@@ -23,6 +22,7 @@ services:
   web:
     image: busybox
     command: sh -c "cat /run/secrets/pass; exec httpd -f -h /srv"
+    stop_grace_period: 1s
     ports: ["8088:80"]
     networks: [front, back]
     secrets: [pass]
@@ -31,6 +31,7 @@ services:
   db:
     image: busybox
     command: sleep {seconds}
+    stop_grace_period: 1s
     networks: {{back: {{aliases: [database]}}}}
 networks: {{front: {{driver: overlay, attachable: true}}, back: {{driver: overlay}}}}
 secrets: {{pass: {{file: ./pass.txt}}}}
@@ -39,11 +40,9 @@ configs: {{page: {{file: ./page.html}}}}
 RUNNING = ["stack", "ps", "shop", "--filter", "desired-state=running", "--format"]
 
 
-@pytest.fixture(scope="module")
-def hosts() -> Any:
-    with docker_lab("stack", "m1", "w1") as hosts:
-        hosts.form("m1", "w1")
-        yield hosts
+@pytest.fixture
+def hosts(docker_cluster: DockerLab) -> DockerLab:
+    return docker_cluster
 
 
 def deploy(hosts: DockerLab, folder: Path, seconds: int) -> str:

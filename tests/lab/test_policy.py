@@ -7,7 +7,6 @@ import subprocess
 import sys
 
 import pytest
-from support.docker.docker_clients import docker_lab
 from support.lab.cluster import PROGRAM, Cluster
 from support.lab.labs import clean_lab
 from support.lab.traces import trace
@@ -209,78 +208,75 @@ networks:
 
 
 @pytest.mark.interop
-def test_a_stack_file_and_docker_run(tmp_path):
-    with docker_lab("allow", "m1", "w1") as hosts:
-        hosts.form("m1", "w1")
-        node = hosts.lab.state.require("m1").address
-        outside, file = f"http://{node}:8099/", tmp_path / "stack.yml"
-        page = "echo outside > /index.html; exec httpd -f -h /"
-        hosts.docker(
-            "m1",
-            "run",
-            "-d",
-            "--init",
-            "--network",
-            "host",
-            "busybox",
-            "sh",
-            "-c",
-            f"{page} -p 8099",
-        )
+def test_a_stack_file_and_docker_run(docker_cluster, tmp_path):
+    hosts = docker_cluster
+    node = hosts.lab.state.require("m1").address
+    outside, file = f"http://{node}:8099/", tmp_path / "stack.yml"
+    page = "echo outside > /index.html; exec httpd -f -h /"
+    hosts.docker(
+        "m1",
+        "run",
+        "-d",
+        "--init",
+        "--network",
+        "host",
+        "busybox",
+        "sh",
+        "-c",
+        f"{page} -p 8099",
+    )
 
-        def deploy(client, labels="{}"):
-            file.write_text(STACK.format(client=client, labels=labels, outside=outside))
-            words = ("stack", "deploy", "--resolve-image", "never", "-c", str(file), "shop")
-            return hosts.lab.run("m1", "docker", *words)
+    def deploy(client, labels="{}"):
+        file.write_text(STACK.format(client=client, labels=labels, outside=outside))
+        words = ("stack", "deploy", "--resolve-image", "never", "-c", str(file), "shop")
+        return hosts.lab.run("m1", "docker", *words)
 
-        def api():
-            return hosts.docker("w1", "ps", "-q", "--filter", "name=shop_api")
+    def api():
+        return hosts.docker("w1", "ps", "-q", "--filter", "name=shop_api")
 
-        def fetch(*words):
-            result = hosts.lab.run("w1", "docker", *words[:-1], "wget", "-qO-", words[-1])
-            return "reset" if "refused" in result.stderr else result.stdout.strip() or result.stderr
+    def fetch(*words):
+        result = hosts.lab.run("w1", "docker", *words[:-1], "wget", "-qO-", words[-1])
+        return "reset" if "refused" in result.stderr else result.stdout.strip() or result.stderr
 
-        bridge = ("network", "create", "--label", "overswarm.policy=enforce", "local")
-        assert "only overlay networks" in hosts.refusal("m1", *bridge)
-        assert "is not a client" in deploy("a b").stderr
-        assert deploy("api").returncode == 0
-        eventually(lambda: fetch("exec", api(), "http://db/"), "data")
-        first = api()
-        run = ("run", "--rm", "--network", "shop_net", "--label")
-        assert fetch(*run, "role=tool", "busybox", "http://db/") == "data"
-        assert fetch(*run, "role=other", "busybox", "http://db/") == "reset"
-        assert "is not a port" in hosts.refusal(
-            "w1", *run, "overswarm.allow=x from y", "busybox", "echo"
-        )
-        assert "cannot limit" in hosts.refusal(
-            "w1", *run, "overswarm.outbound=none", "busybox", "echo"
-        )
-        hosts.docker(
-            "m1", "run", "-d", "--init", "--name", "cache", "--network", "shop_net",
-            "--label", "overswarm.allow=80 from shop_api", "busybox", "sh", "-c", page,
-        )  # fmt: skip
-        eventually(lambda: fetch("exec", first, "http://cache/"), "outside")
+    bridge = ("network", "create", "--label", "overswarm.policy=enforce", "local")
+    assert "only overlay networks" in hosts.refusal("m1", *bridge)
+    assert "is not a client" in deploy("a b").stderr
+    assert deploy("api").returncode == 0
+    eventually(lambda: fetch("exec", api(), "http://db/"), "data")
+    first = api()
+    run = ("run", "--rm", "--network", "shop_net", "--label")
+    assert fetch(*run, "role=tool", "busybox", "http://db/") == "data"
+    assert fetch(*run, "role=other", "busybox", "http://db/") == "reset"
+    assert "is not a port" in hosts.refusal(
+        "w1", *run, "overswarm.allow=x from y", "busybox", "echo"
+    )
+    assert "cannot limit" in hosts.refusal("w1", *run, "overswarm.outbound=none", "busybox", "echo")
+    hosts.docker(
+        "m1", "run", "-d", "--init", "--name", "cache", "--network", "shop_net",
+        "--label", "overswarm.allow=80 from shop_api", "busybox", "sh", "-c", page,
+    )  # fmt: skip
+    eventually(lambda: fetch("exec", first, "http://cache/"), "outside")
 
-        deploy("nobody")
-        eventually(lambda: fetch("exec", first, "http://db/"), "reset")
-        assert fetch("exec", first, outside) == "outside"
+    deploy("nobody")
+    eventually(lambda: fetch("exec", first, "http://db/"), "reset")
+    assert fetch("exec", first, outside) == "outside"
 
-        # The first outbound rule replaces the task, which never gets out. Later ones do not.
-        deploy("api", '{overswarm.outbound: "none"}')
-        eventually(lambda: api() not in {"", first} and "\n" not in api(), True)
-        second = api()
-        eventually(lambda: fetch("exec", second, outside), "reset")
-        output = ("docker", "exec", second, "cat", "/first")
-        eventually(lambda: "end" in hosts.lab.run("w1", *output).stdout, True)
-        assert "outside" not in hosts.lab.run("w1", *output).stdout
-        deploy("api", f'{{overswarm.outbound: "8099 to {node}"}}')
-        eventually(lambda: fetch("exec", second, outside), "outside")
-        assert fetch("exec", second, "http://db/") == "data"
+    # The first outbound rule replaces the task, which never gets out. Later ones do not.
+    deploy("api", '{overswarm.outbound: "none"}')
+    eventually(lambda: api() not in {"", first} and "\n" not in api(), True)
+    second = api()
+    eventually(lambda: fetch("exec", second, outside), "reset")
+    output = ("docker", "exec", second, "cat", "/first")
+    eventually(lambda: "end" in hosts.lab.run("w1", *output).stdout, True)
+    assert "outside" not in hosts.lab.run("w1", *output).stdout
+    deploy("api", f'{{overswarm.outbound: "8099 to {node}"}}')
+    eventually(lambda: fetch("exec", second, outside), "outside")
+    assert fetch("exec", second, "http://db/") == "data"
 
-        # Containers with our outbound interface must not reach others on Docker's gateway bridge.
-        template = "{{range .Containers}}{{.IPv4Address}} {{end}}"
-        bridged = hosts.docker("m1", "network", "inspect", "-f", template, "docker_gwbridge")
-        assert len(bridged.split()) == 2
-        for address in bridged.split():
-            url = f"http://{address.partition('/')[0]}/"
-            assert Cluster(hosts.lab).fetch("m1", "shop_net", url, timeout=1).returncode == 1
+    # Containers with our outbound interface must not reach others on Docker's gateway bridge.
+    template = "{{range .Containers}}{{.IPv4Address}} {{end}}"
+    bridged = hosts.docker("m1", "network", "inspect", "-f", template, "docker_gwbridge")
+    assert len(bridged.split()) == 2
+    for address in bridged.split():
+        url = f"http://{address.partition('/')[0]}/"
+        assert Cluster(hosts.lab).fetch("m1", "shop_net", url, timeout=1).returncode == 1
