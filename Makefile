@@ -27,7 +27,7 @@ help:
 	@echo "  .ci/run [JOB...]     what CI runs: all of the above and make check; .ci/run --list names the jobs"
 	@echo "  make release-check   the whole release procedure, in stages that can be continued and repeated (ARGS=--help)"
 	@echo "  make test-release    variants and the endurance test, to run before a release; not part of CI"
-	@echo "  make test-pythons    a part of these: make demo and make test with the Pythons that CI leaves out; PYTHONS='3.11 trixie' selects others"
+	@echo "  make test-pythons    a part of these: make demo and make test with each newer Python; PYTHONS='3.11 trixie' selects others"
 	@echo "  make test-machines   the last part of these: the packages on emulated x86-64 and arm64 machines"
 	@echo "  make test-migration-kernel  a half-migrated swarm under a stock kernel in an emulated machine; not part of CI"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
@@ -144,12 +144,12 @@ release-check: privileges $(STAMP)
 	@$(BIN)/python -m deploy.testing.release_check $(ARGS)
 
 # A version stands for conda-forge's build, and the name of a Debian release for its own Python on a bare system.
-# CI has the oldest and the newest Python, and Debian 13 has 3.13.
-PYTHONS ?= 3.12 trixie 3.14
+# CI runs all of these tests with the oldest Python, but only some with the newest. Debian 13 has 3.13.
+PYTHONS ?= 3.12 trixie 3.14 newest
 
 test-pythons: privileges
 	@set -e; for python in $(PYTHONS); do case $$python in \
-	  [0-9]*) deploy/testing/with-python.sh $$python make demo test ;; \
+	  [0-9]*|newest) deploy/testing/with-python.sh $$python make demo test ;; \
 	  *) FRESH_RELEASE=$$python deploy/testing/fresh.sh make demo test ;; \
 	esac; done
 

@@ -19,7 +19,7 @@ PROJECT = Path(__file__).resolve().parents[2]
 FOLDERS = sorted(
     {path.relative_to(PROJECT / "tests").parts[0] for path in PROJECT.glob("tests/**/test_*.py")}
 )
-KINDS = ("short", "long", "long_distribution", "release", "long_release")
+KINDS = ("short", "hypothesis", "long", "long_distribution", "release", "long_release")
 """The markers of a test, joined by underscores."""
 
 FLAKY = """
@@ -170,8 +170,18 @@ def test_the_jobs_run_every_test_that_is_not_for_releases(tmp_path, together):
         assert output.endswith(": passed\n")
         times = output.partition("minutes that the jobs took")[2]
         assert set(chosen or jobs()) <= set(times.split())
-    expected = names("short", "short", "long", "long_distribution", "long_distribution")
-    assert ran(tmp_path) == sorted(["demo", "check", *expected])
+    once = names("short", "hypothesis", "long", "long_distribution")
+    again = names("hypothesis", "long_distribution")
+    on_newest_python = ["unit:short", "integration:short", "lab:short"]
+    assert ran(tmp_path) == sorted(["demo", "check", *once, *again, *on_newest_python])
+
+
+def test_the_pool_does_not_wait_for_the_newest_python(tmp_path):
+    create_suites(tmp_path)
+    wait = "timeout 120 sh -c 'until grep -qs hosts:long ran; do sleep 0.1; done'"
+    (tmp_path / "deploy/testing/with-python.sh").write_text(f"#!/bin/sh\n{wait}\n")
+    status, output = run(tmp_path / ".ci/run", "newest-python", "hosts")
+    assert status == 0, output
 
 
 def test_unprivileged_tests_end_with_the_reason_for_their_skips(tmp_path):
@@ -233,7 +243,8 @@ def test_the_costs_of_each_test_are_kept(tmp_path):
     assert re.search(r"(?m)^ +\d+ +\d+  hosts$", output)
     lines = (tmp_path / "build/ci/costs").read_text().splitlines()
     assert sorted(line.split()[2] for line in lines) == [
-        f"tests/hosts/test_it.py::test_it[hosts:{kind}]" for kind in ("long", "long_distribution")
+        f"tests/hosts/test_it.py::test_it[hosts:{kind}]"
+        for kind in ("hypothesis", "long", "long_distribution")
     ]
 
 
