@@ -17,6 +17,7 @@ ACTIVE, PAUSE, DRAIN = NodeAvailability.ACTIVE, NodeAvailability.PAUSE, NodeAvai
 
 def crowd(world, *specs):
     """Run all tasks on n1, and then offer the other nodes."""
+    world.set_label("n1", "busy")  # The scheduler has seen the node change long before its drain.
     for node_id in ("n2", "n3"):
         world.set_availability(node_id, PAUSE)
     for spec in specs:
@@ -193,7 +194,8 @@ def test_a_drain_waits_for_the_tasks_of_a_later_update(world, monkeypatch):
     behave(world, "listens late")
     world.set_availability("n1", DRAIN)
     world.run(40)
-    deploy(world, world.spec("web", start_first=True))
+    spec = world.spec("web", start_first=True)
+    world.update("web", lambda _: spec)
     stays_available(world, 3, lambda: "n1" not in load(world))
 
 
