@@ -6,6 +6,7 @@ Each package imports only those below it:
 - ``rpc``: the gRPC server, access rules, forwarding to the leader, and the handlers of all RPCs;
 - ``dispatcher`` (node sessions), ``scheduler`` (the built-in scheduler), ``ca`` (certificates,
   root rotation) and ``images`` (image storage);
+- ``releases``: the releases of projects, and their locks;
 - ``cluster``: operations on networks, services, tasks and nodes; allocation of addresses and ports;
 - ``store`` (the objects) and ``raft`` or ``etcd`` (replicate them), connected by the interfaces in
   ``replication``.

@@ -56,6 +56,8 @@ class Feature(StrEnum):
     LOW_VNIS = "low-vnis"
     """Support, as a manager, for storing networks with VNIs below 4096."""
     INTERFACE_NAMES = "interface-names"
+    RELEASES = "releases"
+    """Support, as a manager, for keeping the releases of projects."""
 
 
 SUPPORTED: Final = ",".join(sorted(set(Feature) - {Feature.STOP_LEASE}))

@@ -31,6 +31,7 @@ PREFIXES: Final = (
     "/overswarm.v1.Keys/",
     "/overswarm.v1.Plans/",
     "/overswarm.v1.Slots/",
+    "/overswarm.v1.Releases/",
     "/overswarm.v1.Rollouts/",
     "/overswarm.v1.Log/Move",
     "/overswarm.v1.Networks/",

@@ -79,14 +79,21 @@ def create_service(tx: Transaction, spec: ServiceSpec, *, service_id: str) -> Se
     return tx.create(_with_endpoint(tx, service))
 
 
-def update_service(tx: Transaction, service: Service, spec: ServiceSpec) -> None:
+def update_service(
+    tx: Transaction, service: Service, spec: ServiceSpec, *, keeps_previous: bool = False
+) -> None:
     """Replace the spec of a service and keep the old one for a rollback.
 
     Even an unchanged spec resumes a paused update, and runs a job without a schedule again.
+    With ``keeps_previous``, the old spec has not worked, so a rollback keeps its target, if any.
     """
     _check_change(service.spec, spec)
     stack = spec.annotations.labels.get(STACK_LABEL, "")
-    _update(tx, edited(tx, service), spec, continues=continues_deployment(service, stack, tx.now))
+    continues = keeps_previous or continues_deployment(service, stack, tx.now)
+    _update(tx, edited(tx, service), spec, continues=continues)
+    if keeps_previous and service.previous_spec is None:
+        updated = tx.services.require(service.id)
+        tx.update(replace(updated, previous_spec=None, previous_spec_version=None))
 
 
 def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: bool) -> None:

@@ -6,6 +6,7 @@
   do not wait for absent nodes.
 - An attachment that ended is kept for a minute, in which its engine normally detaches it.
 - An earlier version of a secret or config is deleted when no service, rollback or task needs it.
+- The releases of a project are deleted with its last service.
 
 Source: SwarmKit ``manager/orchestrator/taskreaper``.
 """
@@ -35,6 +36,7 @@ from manager.cluster.removed_networks import (
 )
 from manager.cluster.services import has_external_scheduler
 from manager.cluster.tasks import is_active, is_live, remove_task
+from manager.releases import records
 from manager.store import Change, Store, Transaction, View
 from swarm.errors import InvariantError, SwarmError
 from swarm.model import Config, Network, Node, Secret, Service, Task, TaskState
@@ -72,6 +74,7 @@ class TaskReaper:
         self._slots: set[Slot] = set()  # slots in which a task has ended
         self._attachments: dict[str, int] = {}  # ended attachment -> when to delete it
         self._networks: set[str] = set()  # removed, but not deleted yet
+        self._has_abandoned_projects = False
         self._files: set[str] = set()  # old secret and config versions that no service uses
 
     async def run(self) -> None:
@@ -93,7 +96,9 @@ class TaskReaper:
                 )
             self._networks.update(network.id for network in networks if network.pending_delete)
             if files_changed:
-                self._files = unused_by_services(view, retired_files(view))
+                retired = {file for file in retired_files(view) if not records.is_record(file)}
+                self._files = unused_by_services(view, retired)
+                self._has_abandoned_projects = bool(records.abandoned(view, self._now()))
             failed = False
             try:
                 await self._reap()
@@ -143,6 +148,9 @@ class TaskReaper:
             del self._remove[task_id]
         file_ids = sorted(unused(self._store.view, self._files))
         await transact_in_batches(self._store, file_ids, delete_if_unused)
+        if self._has_abandoned_projects:
+            await self._store.transact(records.delete_abandoned)
+            self._has_abandoned_projects = False
 
     async def _advance_removal(self, network_id: str) -> None:
         """Free as much of a removed network as its remaining tasks allow."""

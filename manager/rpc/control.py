@@ -210,7 +210,7 @@ class Control(FileCalls):
             if spec is None:
                 roll_back_service(tx, service)
             else:
-                apply_update(tx, service, spec)
+                apply_update(tx, service, spec, keeps_previous=request.keeps_previous)
 
         view = await self._client.write(caller, build)
         return pb.UpdateServiceResponse(service=codec.encode(view.services.require(service_id)))

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Iterator
 from itertools import chain
 from typing import Final
 
+from manager.releases.records import is_record
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient
 from manager.store import Commit, StoreObject
@@ -116,10 +117,12 @@ def _changes(old: dict[str, str], new: dict[str, str]) -> dict[str, str]:
 
 
 def _visible(item: StoreObject | None) -> StoreObject | None:
-    """Return ``item``, or None if it is a network that is hidden from clients.
+    """Return ``item``, or None if it is hidden from clients.
 
-    Hidden networks are those that are predefined or pending deletion.
+    That applies to the records of releases, and to networks that are predefined or being deleted.
     """
+    if item is not None and is_record(item.id):
+        return None
     if isinstance(item, Network) and (
         item.pending_delete or PREDEFINED_LABEL in item.spec.annotations.labels
     ):

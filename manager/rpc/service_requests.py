@@ -29,8 +29,10 @@ def apply_create(tx: Transaction, spec: ServiceSpec, service_id: str) -> None:
     create_service(tx, spec, service_id=service_id)
 
 
-def apply_update(tx: Transaction, service: Service, spec: ServiceSpec) -> None:
+def apply_update(
+    tx: Transaction, service: Service, spec: ServiceSpec, *, keeps_previous: bool = False
+) -> None:
     """Check the remaining settings of a spec that have changed, and update its service."""
     check_changes(check_own_settings, spec, service.spec)
     prepare_networks(tx, spec)
-    update_service(tx, service, spec)
+    update_service(tx, service, spec, keeps_previous=keeps_previous)

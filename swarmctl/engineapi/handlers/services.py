@@ -146,6 +146,7 @@ async def update(call: Call) -> Response:
             if rollback == "previous"
             else control_pb2.UpdateServiceRequest.NONE
         ),
+        keeps_previous=call.flag("keepsPrevious"),
     )
     updated = (await call.daemon.control.UpdateService(request)).service
     warnings += unstick_warnings(service.spec, updated.spec)

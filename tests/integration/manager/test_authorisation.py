@@ -106,6 +106,7 @@ TABLE = {
     "ClientCertificates/RenewClientCertificate": {"scheduler", "deployer"},
     "ClientCertificates/*": {"manager"},
     "Rollouts/ListRollouts": SCHEDULERS,
+    "Releases/*": {"manager"},
     "Rollouts/*": {"manager"},
     "Plans/*": {"manager"},
     "Slots/*": {"manager"},
