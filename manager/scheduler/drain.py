@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Literal, NamedTuple
 
 from manager.cluster.homes import homes_of
+from manager.cluster.service_addressing import addressing_of
 from manager.cluster.services import has_external_scheduler
 from manager.cluster.tasks import is_active, is_live, is_started, may_be_running
 from manager.scheduler.executor import write_slots
@@ -49,15 +50,42 @@ def _drain(tx: Transaction, node_id: str, new_id: Callable[[], str]) -> Rehearsa
     outages = []
     for service in tx.services.all():
         tasks = local.get(service.id, {})
+        kept: set[int] = set()
         if tasks and not has_external_scheduler(tx, service):
             was_serving = _is_serving(tx, service)
-            plan = plan_service(tx, service, tx.now)
-            write_slots(tx, service, plan.slots, new_id, hides_nodes=plan.hides_nodes)
+            _plan(tx, service, new_id)
             if was_serving and not _is_serving(tx, service):
                 outages.append(service.spec.annotations.name)
-        effects += (_effect(tx, service, task) for task in tasks.values())
+            kept = {slot for slot, task in tasks.items() if _awaits_other_replica(tx, task)}
+            _free_addresses(tx, service, tasks, new_id)
+        for slot, task in tasks.items():
+            effects.append(_effect(tx, service, task, is_kept=slot in kept))
         effects += _later_runs(tx, service, node_id, tasks)
     return Rehearsal(sorted(effects), sorted(outages))
+
+
+def _plan(tx: Transaction, service: Service, new_id: Callable[[], str]) -> None:
+    plan = plan_service(tx, service, tx.now)
+    write_slots(tx, service, plan.slots, new_id, hides_nodes=plan.hides_nodes)
+
+
+def _awaits_other_replica(view: View, task: Task) -> bool:
+    """Return whether a task is kept although its own replacement is not being started."""
+    others = (it for it in view.tasks.by_slot(task.service_id, task.slot) if it.id != task.id)
+    is_replaced = any(is_active(other) and is_started(other) for other in others)
+    return is_active(view.tasks.require(task.id)) and not is_replaced
+
+
+def _free_addresses(
+    tx: Transaction, service: Service, tasks: dict[int, Task], new_id: Callable[[], str]
+) -> None:
+    """End the tasks with a fixed address, because only then do their replacements get nodes."""
+    if slots := tasks.keys() & addressing_of(service.spec).slots.keys():
+        for slot in slots:
+            task = tx.tasks.require(tasks[slot].id)
+            status = replace(task.status, state=TaskState.SHUTDOWN)
+            tx.update(replace(task, desired_state=TaskState.SHUTDOWN, status=status))
+        _plan(tx, service, new_id)
 
 
 def _is_serving(view: View, service: Service) -> bool:
@@ -68,7 +96,7 @@ def _is_serving(view: View, service: Service) -> bool:
     )
 
 
-def _effect(view: View, service: Service, task: Task) -> Effect:
+def _effect(view: View, service: Service, task: Task, *, is_kept: bool) -> Effect:
     spec = service.spec
     is_numbered = spec.replicated is not None or spec.replicated_job is not None
     name = spec.annotations.name
@@ -87,7 +115,7 @@ def _effect(view: View, service: Service, task: Task) -> Effect:
         return Effect(name, "stop", "its restart policy allows no replacement")
     if node_id := successors[0].node_id:
         notes = []
-        if is_active(view.tasks.require(task.id)) and not is_started(successors[0]):
+        if is_kept:
             notes.append("once another replica serves elsewhere")
         if data := unprotected_data(spec):
             notes.append(f"it leaves {', '.join(data)} behind")

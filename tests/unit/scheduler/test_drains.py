@@ -6,8 +6,10 @@ import pytest
 from support.managers.scheduling.queries import deploy, load, running, seconds_until, tasks
 from support.managers.scheduling.services import labelled
 
+from manager.cluster.networks import allocate_network
 from manager.scheduler.drain import rehearse_drain
 from manager.scheduler.report import report_rollout
+from swarm import model
 from swarm.contract import STICKY_LABEL
 from swarm.identity.ids import new_id
 from swarm.model import NodeAvailability, TaskReason, TaskState
@@ -171,6 +173,31 @@ def test_a_rehearsal_names_only_the_services_that_will_have_an_outage(world):
         ("web.1", "move", ""),
         ("web.2", "move", "once another replica serves elsewhere"),
     ]
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_rehearsal_sees_past_the_wait_for_a_fixed_address(world, has_room):
+    ipam = model.IPAMOptions(configs=(model.IPAMConfig(subnet="10.1.0.0/24"),))
+    network = model.Network(id="blue", spec=model.NetworkSpec(ipam=ipam))
+    world.call(lambda tx: tx.create(allocate_network(tx, network)))
+    spec = world.spec("web", replicas=2)
+    task = replace(spec.task, networks=(model.NetworkAttachmentConfig(target="blue"),))
+    labels = {f"overswarm.address.{slot}": f"10.1.0.1{slot}" for slot in (1, 2)}
+    crowd(world, labelled(replace(spec, task=task), labels))
+    for node_id in () if has_room else ("n2", "n3"):
+        world.set_availability(node_id, PAUSE)
+    world.run(2)
+    effects = rehearse_drain(world.store.view, "n1", world.now(), new_id).effects
+    world.set_availability("n1", DRAIN)
+    world.run(20)
+    assert {effect.to_node_id for effect in effects} == (load(world).keys() or {""})
+    if not has_room:
+        assert all(it.action == "wait" and "no suitable node" in it.detail for it in effects)
+    else:
+        assert [effect[1:3] for effect in effects] == [
+            ("move", ""),
+            ("move", "once another replica serves elsewhere"),
+        ]
 
 
 def test_a_kept_task_gives_its_slot_no_further_attempts(world):
