@@ -125,7 +125,7 @@ class ClusterState:
         rollouts: the scheduler's reports on the project's services, by name.
         tasks: the tasks of the project's services.
         homes: the IDs of the nodes that have a sticky service's data, by the service's name.
-        home_slots: the slots that have a home, likewise.
+        home_slots: the ID of each slot's home, likewise.
         networks: the swarm's networks, by name.
         files: all secrets and configs.
         local_networks: the names of the networks that only this node's engine has.
@@ -143,7 +143,7 @@ class ClusterState:
     rollouts: Mapping[str, RolloutReport] = field(default_factory=dict)
     tasks: Sequence[Task] = ()
     homes: Mapping[str, set[str]] = field(default_factory=dict)
-    home_slots: Mapping[str, set[int]] = field(default_factory=dict)
+    home_slots: Mapping[str, Mapping[int, str]] = field(default_factory=dict)
     networks: Mapping[str, Network] = field(default_factory=dict)
     files: Mapping[FileName, Secret | Config] = field(default_factory=dict)
     local_networks: Sequence[str] = ()

@@ -20,6 +20,7 @@ from swarm.scheduler.constraints import has_platform
 from swarm.settings import devices
 from swarm.settings.label_values import is_on
 from swarmctl.deploy.data import local_data, locate_data, may_leave_data, named_volumes
+from swarmctl.deploy.home_moves import check_new_home
 from swarmctl.deploy.host_ties import host_address, host_need, is_for_several_hosts, project_path
 from swarmctl.deploy.lifecycle import replicas_of
 from swarmctl.deploy.model import ClusterState, Project, Stack, StackService
@@ -284,6 +285,7 @@ def _apply(stack: Stack, cluster: ClusterState, service: StackService, choice: _
         is_sticky = is_on(labels_of(service.spec), STICKY_LABEL) and local_data(service.spec)
         if is_sticky and cluster.homes.get(service.name, choice.nodes) != choice.nodes:
             service.new_home = node.id
+            check_new_home(stack, cluster, service)
         verb = "starts" if choice.is_for_start else "runs only"
         service.notes.append(f"{verb} on {hostnames}: {choice.reason}{choice.remark}")
         if not is_available(node):

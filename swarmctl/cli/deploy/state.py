@@ -32,11 +32,11 @@ def read_state(api: Api, client: Client, stack: str) -> ClusterState:
     """Return the state that decides a stack's plan. Raises SwarmError on a worker."""
     cluster = client.cluster()
     homes: dict[str, set[str]] = {}
-    home_slots: dict[str, set[int]] = {}
+    home_slots: dict[str, dict[int, str]] = {}
     for home in cluster.slot_homes:
         if home.node_id:
             homes.setdefault(home.service, set()).add(home.node_id)
-            home_slots.setdefault(home.service, set()).add(home.slot)
+            home_slots.setdefault(home.service, {})[home.slot] = home.node_id
     control = client.control
     networks = control.ListNetworks(control_pb2.ListNetworksRequest()).networks
     services = control.ListServices(control_pb2.ListServicesRequest()).services
