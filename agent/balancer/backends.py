@@ -48,6 +48,9 @@ PREFERRED, OTHERS, SILENT, UNREACHABLE = 0, 1, 2, 3
 does not answer liveness probes.
 """
 
+_AFTER_HEALTHY: Final = UNREACHABLE + 1
+"""Added to the tier of a starting backend, so that even an unreachable healthy one precedes it."""
+
 
 @dataclass(frozen=True, slots=True)
 class PublishedPort:
@@ -96,6 +99,7 @@ class Backend:
         frontend: the virtual address or published port that clients connect to.
         target: the destination of their connections, in the same IP version.
         serving: whether the backend gets new connections. False while its task shuts down.
+        starting: whether its task is not ready yet. It is unused while another one is.
         tier: the backend's priority. It is unused while a backend of a lower tier is serving.
         lost: whether its node has been unreachable for too long to keep clients waiting.
         weight: its share of the connections, up to :data:`swarm.settings.balancing.MAX_WEIGHT`.
@@ -115,6 +119,7 @@ class Backend:
     frontend: Frontend
     target: Target
     serving: bool = True
+    starting: bool = False
     tier: int = PREFERRED
     lost: bool = False
     weight: int = 1
@@ -153,7 +158,8 @@ def backend_of_record(
     return Backend(
         frontend=frontend,
         target=target,
-        serving=not record.service_disabled,
+        serving=record.fallback or not record.service_disabled,
+        starting=record.fallback,
         tier=tier,
         lost=path_state is PathState.LOST,
         weight=balancing.weight,
@@ -189,7 +195,8 @@ class _Shares:
     def add(self, key: str, backend: Backend) -> None:
         self._count(backend, 1)
         if backend.serving:
-            share = Share(backend.tier, min(backend.weight, MAX_WEIGHT))
+            tier = backend.tier + _AFTER_HEALTHY * backend.starting
+            share = Share(tier, min(backend.weight, MAX_WEIGHT))
             self.slots.put(key, backend.target, share)
 
     def remove(self, key: str, backend: Backend) -> None:
@@ -329,7 +336,9 @@ class BackendTable:
         backends = self._services.get(frontend, {}).values()
         unreachable = [backend for backend in backends if backend.tier == UNREACHABLE]
         reachable = [backend for backend in backends if backend.tier != UNREACHABLE]
-        if not unreachable or not any(backend.serving for backend in reachable):
+        serving = [backend for backend in backends if backend.serving]
+        candidates = [backend for backend in serving if not backend.starting] or serving
+        if not unreachable or all(backend.tier == UNREACHABLE for backend in candidates):
             return []
         # A new task may already have the address of one on a dead node.
         in_use = {backend.target for backend in reachable}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from types import MappingProxyType
@@ -62,6 +62,8 @@ class NameRecord:
             service stay until it is removed.
         starting: the task does not serve yet. It has its own names, but the service's name does not
             lead to it.
+        fallback: the task does not serve yet, but has all names that nothing else has, even if it
+            is ``disabled`` or ``starting``.
         silent: its node's agent does not respond. Its names count only while nothing else has them.
         unreachable: its node cannot be reached, so DNS round robin prefers other tasks.
         idle: the service may be without tasks on purpose. While it is, everything else that has one
@@ -79,6 +81,7 @@ class NameRecord:
     task_aliases: tuple[str, ...] = ()
     disabled: bool = False
     starting: bool = False
+    fallback: bool = False
     silent: bool = False
     unreachable: bool = False
     idle: bool = False
@@ -148,10 +151,15 @@ class _Network:
     They are only used if nothing else has the name.
     """
     unreachable: _Names = field(default_factory=dict)
-    """Round-robin names of tasks on unreachable nodes, which are the last resort."""
+    """Round-robin names of tasks on unreachable nodes, which only precede the fallbacks."""
+    fallback: _Names = field(default_factory=dict)
+    """Names of starting tasks that are used if no healthy task has them."""
+    absent_fallback: _Names = field(default_factory=dict)
+    """The same for tasks on silent or unreachable nodes, which are the last resort."""
     slots: _Names = field(default_factory=dict)
     standby_slots: _Names = field(default_factory=dict)
     """Slot names of the tasks that are in ``standby``."""
+    fallback_slots: _Names = field(default_factory=dict)
     idle: dict[str, Counter[str]] = field(default_factory=dict)
     """The ids of the idle services with each name."""
     members: dict[str, Counter[NameRecord]] = field(default_factory=dict)
@@ -196,11 +204,15 @@ class _Network:
         preferred = self.standby if record.disabled or record.starting else direct
         # With start-first, a slot has two tasks. Its name belongs to the one that serves.
         slot_index = self.standby_slots if preferred is self.standby else self.slots
+        if record.fallback:
+            slot_index = self.fallback_slots
         for address in record.addresses:
             for name in slots:
                 yield slot_index, name, ("", address)
+        own = {fold(name) for name in (record.name, *record.task_aliases) if name} - slots
+        if record.fallback:
+            yield from self._fallback_entries(record, own, services)
         if not record.disabled:
-            own = {fold(name) for name in (record.name, *record.task_aliases) if name} - slots
             for address in record.addresses:
                 for name in own:
                     yield direct, name, ("", address)
@@ -217,6 +229,19 @@ class _Network:
             if service_id and record.service_name:
                 yield self.services, address, fold(record.service_name)
 
+    def _fallback_entries(
+        self, record: NameRecord, own: set[str], services: list[str]
+    ) -> Iterator[tuple[dict[Any, Any], Any, Any]]:
+        """Yield the entries of a starting task with the names ``own``, and its service's names."""
+        index = self.absent_fallback if record.silent or record.unreachable else self.fallback
+        names = own | {TASKS_PREFIX + name for name in services}
+        if not record.virtual_ips:
+            names.update(services)
+        for address in record.addresses:
+            for name in names:
+                yield index, name, (record.service_id, address)
+            yield self.containers, address, fold(record.name)
+
     def find(self, name: str) -> Match | None:
         direct = self.direct.get(name, ())
         addresses = {address for _, address in direct}
@@ -228,15 +253,25 @@ class _Network:
         standby = self.standby.get(name, ())
         idle = self.idle.get(name, ())
         expected = [entry for entry in standby if entry[0] not in idle] if idle else standby
-        if entries := expected or self.unreachable.get(name):
+        if entries := expected or _first(
+            name, self.unreachable, self.fallback, self.absent_fallback
+        ):
             rank = ORDINARY
-        elif entries := self.slots.get(name) or self.standby_slots.get(name):
+        elif entries := _first(name, self.slots, self.standby_slots, self.fallback_slots):
             rank = SLOT
         elif standby:
             return Match(IDLE, {address for _, address in standby})
         else:
             return None
         return Match(rank, {address for _, address in entries})
+
+
+def _first(name: str, *indexes: _Names) -> Collection[tuple[str, IPAddress]]:
+    """Return a name's entries in the first index that has any."""
+    for index in indexes:
+        if name in index:
+            return index[name]
+    return ()
 
 
 class NameTable:

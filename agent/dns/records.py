@@ -30,6 +30,7 @@ def name_record(
         task_aliases=record.task_aliases,
         disabled=record.service_disabled and not record.starting,
         starting=record.starting,
+        fallback=record.fallback,
         silent=silent,
         unreachable=unreachable,
         ports=tuple(

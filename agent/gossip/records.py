@@ -65,6 +65,8 @@ class EndpointRecord:
         named_ports: the ports that are published as SRV records.
         starting: whether the task has DNS names but is not serving yet. If so, ``service_disabled``
             is set too.
+        fallback: whether the task is not serving yet, but is used while no healthy one has its
+            names. If so, ``service_disabled`` is set too.
         portless: a digest of the task's spec if the task listens on no port; otherwise empty.
             Docker engines and releases before 0.7 always leave it empty.
         task_id: set only if the name does not show it. Read it with :func:`task_id_of`.
@@ -83,10 +85,29 @@ class EndpointRecord:
     restricted_ports: tuple[RestrictedPorts, ...] = ()
     named_ports: tuple[PortConfig, ...] = ()
     starting: bool = False
+    fallback: bool = False
     portless: str = ""
     task_id: str = ""
 
     def encode(self) -> bytes:
+        """Encode the record. That of a mere fallback is concealed in a plain container's record.
+
+        Releases before 0.13 would list a starting task beside the healthy ones, and Docker engines
+        enable a disabled backend when they receive it in a bulk sync.
+        """
+        message = self._message()
+        if self.fallback and not self.starting:
+            message = endpoint_pb2.EndpointRecord(
+                name=self.name,
+                virtual_ip=NO_VIRTUAL_IP,
+                endpoint_ip=self.endpoint_ip,
+                concealed=message,
+            )
+            message.concealed.ClearField("name")
+            message.concealed.ClearField("endpoint_ip")
+        return message.SerializeToString(deterministic=True)
+
+    def _message(self) -> endpoint_pb2.EndpointRecord:
         balancing = None
         if self.balancing is not None:
             balancing = endpoint_pb2.Balancing(
@@ -112,13 +133,14 @@ class EndpointRecord:
             restricted_ports=restricted_ports,
             named_ports=map(_port_message, self.named_ports),
             starting=self.starting,
+            fallback=self.fallback,
             portless=self.portless,
             task_id=self.task_id,
             aliases=self.aliases,
             task_aliases=self.task_aliases,
             service_disabled=self.service_disabled,
             balancing=balancing,
-        ).SerializeToString(deterministic=True)
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -195,7 +217,8 @@ def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
     Raises:
         WireError: it is malformed, exceeds a limit, or has no name or address.
     """
-    message = parse_untrusted(endpoint_pb2.EndpointRecord, value)
+    outer = parse_untrusted(endpoint_pb2.EndpointRecord, value)
+    message = outer.concealed if outer.HasField("concealed") else outer
     ports = list(message.ingress_ports)
     for group in message.restricted_ports:
         ports += group.ports
@@ -204,21 +227,22 @@ def decode_endpoint_untrusted(value: bytes) -> EndpointRecord:
     lists = (message.restricted_ports, message.named_ports, message.aliases, message.task_aliases)
     if any(len(items) > MAX_LIST for items in lists):
         raise WireError(f"endpoint record lists more than {MAX_LIST} aliases or ports")
-    if not message.name:
+    if not outer.name:
         raise WireError("endpoint record has no name")
     return EndpointRecord(
-        name=_text(message.name),
+        name=_text(outer.name),
         service_name=_text(message.service_name),
         service_id=_text(message.service_id),
         virtual_ip=_address(message.virtual_ip) or "",
-        endpoint_ip=_required_address(message.endpoint_ip),
+        endpoint_ip=_required_address(outer.endpoint_ip),
         ingress_ports=_ports(message.ingress_ports),
         aliases=tuple(_text(alias) for alias in message.aliases),
         task_aliases=tuple(_text(alias) for alias in message.task_aliases),
-        service_disabled=message.service_disabled or message.starting,
+        service_disabled=message.service_disabled or message.starting or message.fallback,
         restricted_ports=tuple(map(_restricted_ports, message.restricted_ports)),
         named_ports=tuple(map(_port, message.named_ports)),
         starting=message.starting,
+        fallback=message.fallback,
         portless=_text(message.portless),
         task_id=_text(message.task_id),
         balancing=_balancing(message.balancing) if message.HasField("balancing") else None,
@@ -259,7 +283,17 @@ def is_draining(table: str, value: bytes) -> bool:
     if table != ENDPOINT_TABLE or _DISABLED_TAG not in value:
         return False
     try:
-        return decode_endpoint_untrusted(value).service_disabled
+        return decode_endpoint_untrusted(value).service_disabled and not is_concealed(table, value)
+    except WireError:
+        return False
+
+
+def is_concealed(table: str, value: bytes) -> bool:
+    """Return whether a table entry is a task that Docker engines take for a plain container."""
+    if table != ENDPOINT_TABLE:
+        return False
+    try:
+        return parse_untrusted(endpoint_pb2.EndpointRecord, value).HasField("concealed")
     except WireError:
         return False
 

@@ -53,7 +53,7 @@ class Stage(StrEnum):
     """The lifecycle stage of a service task's endpoint."""
 
     STARTING = "starting"
-    """The task is connected but not listening yet, so it receives no service traffic."""
+    """The task is connected but not listening yet, so it is at most a fallback."""
     SERVING = "serving"
     DRAINING = "draining"
     """The task keeps its existing connections, but new ones go to other backends."""
@@ -91,6 +91,7 @@ class ServiceConfig:
         slot: the number of the task's slot; 0 if it has none.
         early: the task's names are announced while it is starting: it is healthy, or its service
             asks for that.
+        fallback: while the task is starting, it is used if no healthy task has its names.
         named_ports: for SRV records, as ``NAME:PORT/PROTOCOL``.
         portless: a digest of the task's spec if the task listens on no port; otherwise empty.
         may_route: the task can change its routes and firewall.
@@ -111,6 +112,7 @@ class ServiceConfig:
     ipv4_only: bool = False
     slot: int = 0
     early: bool = False
+    fallback: bool = False
     named_ports: tuple[str, ...] = ()
     portless: str = ""
     may_route: bool = False
@@ -129,13 +131,15 @@ class ServiceConfig:
 def names_of_task(task: Task, assigned: NetworkAttachment) -> ServiceConfig:
     """Return the settings that determine a task's DNS names on one of its networks."""
     is_ingress = assigned.network.spec.ingress
-    names = addressing.parse_lenient({} if is_ingress else task.service_annotations.labels)
+    labels = {} if is_ingress else task.service_annotations.labels
+    names = addressing.parse_lenient(labels)
     return ServiceConfig(
         service_id=task.service_id,
         service_name=task.service_annotations.name,
         aliases=assigned.aliases,
         slot=0 if is_ingress else task.slot,
         early=names.early,
+        fallback=addressing.has_fallback(labels),
         named_ports=tuple(
             f"{name}:{number}/{protocol}" for (name, protocol), number in names.named_ports.items()
         ),

@@ -68,6 +68,14 @@ class TaskBackends:
             prefer_local=options.prefer_local,
         )
 
+    def set_fallback(self, container_id: str, *, fallback: bool) -> None:
+        """Set and announce whether a starting task is a fallback. Published ports never use one."""
+        for attachment in self._local.attachments(container_id):
+            service = attachment.service
+            is_ingress = self._local.by_id[attachment.network_id].overlay.ingress
+            if service is not None and service.fallback != fallback and not is_ingress:
+                self._save_service(attachment, dataclasses.replace(service, fallback=fallback))
+
     def _change_service(self, container_id: str, **changes: Any) -> None:
         for attachment in self._local.attachments(container_id):
             if attachment.service is None:

@@ -151,7 +151,7 @@ class LocalNetwork:
         for key, endpoint in self.endpoints.rows.items():
             record = endpoint.record
             is_other_task = record.service_id == service_id and key not in own
-            if is_other_task and (record.portless or not record.starting):
+            if is_other_task and (record.portless or not (record.starting or record.fallback)):
                 digests.add(record.portless)
         return digests
 

@@ -108,15 +108,17 @@ def endpoint_records(
 ) -> dict[str, EndpointRecord]:
     """Return the gossip records with an endpoint's names, by key.
 
-    The result is empty until the container is ready.
+    The result is empty until the container is ready, unless its service has asked for more.
     """
     service = attachment.service or ServiceConfig(stage=Stage.SERVING)
     starting = service.stage is Stage.STARTING
-    if (starting and not service.early) or attachment.waiting or not attachment.is_identified:
+    is_draining = exposure is Exposure.DRAINING
+    is_fallback = starting and service.fallback and not is_draining
+    is_unnamed = starting and not (service.early or is_fallback)
+    if is_unnamed or attachment.waiting or not attachment.is_identified:
         return {}
     if exposure in {Exposure.NONE, Exposure.LOCATION}:
         return {}
-    is_draining = exposure is Exposure.DRAINING
     slots = slot_names((service.service_name, *service.aliases), service.slot)
     balancing = Balancing(
         weight=service.weight, sticky=service.sticky, prefer_local=service.prefer_local
@@ -145,7 +147,8 @@ def endpoint_records(
             aliases=service.aliases,
             task_aliases=(*attachment.aliases, attachment.container_id[:SHORT_ID], *slots),
             service_disabled=is_draining or service.stage is not Stage.SERVING,
-            starting=starting and not is_draining,
+            starting=starting and service.early and not is_draining,
+            fallback=is_fallback,
             portless=service.portless,
             task_id="" if task_id == task_id_in(attachment.container_name) else task_id,
             balancing=None if balancing == Balancing() else balancing,

@@ -166,7 +166,7 @@ class UnconfirmedEndpoints:
         if endpoint.netns in self._ended:
             return Exposure.NONE, "its container has no process"
         if not self._is_unwanted(endpoint):
-            if endpoint.container_id in self._watcher.unhealthy:
+            if endpoint.container_id in self._watcher.unhealthy and not _is_fallback(endpoint):
                 return Exposure.DRAINING, "its health check has failed"
             if endpoint.endpoint_id in replaced:
                 return Exposure.DRAINING, "another task serves in its slot"
@@ -203,6 +203,12 @@ class UnconfirmedEndpoints:
             for network_id, endpoints in by_network.items()
             for endpoint in self._networks.local.by_id[network_id].with_remote_rivals(endpoints)
         }
+
+
+def _is_fallback(endpoint: Attachment) -> bool:
+    """Return whether a task is starting, and may need to be reached to pass its health check."""
+    service = endpoint.service
+    return service is not None and service.fallback and service.stage is Stage.STARTING
 
 
 def _log_review(endpoint: Attachment, exposure: Exposure, reason: str) -> None:

@@ -17,6 +17,7 @@ from agent.tasks.endpoints import overlays
 from agent.tasks.listening import ListeningCheck, versions_by_port
 from agent.tasks.timing import TaskTiming
 from swarm.model import Task
+from swarm.settings.addressing import has_fallback
 from swarm.timing import UNLIST_DELAY
 
 log = structlog.get_logger(component="tasks")
@@ -70,6 +71,11 @@ class Backend:
 
     def announce_names(self) -> None:
         self._networks.backends.announce_names(self._id)
+
+    def announce_fallback(self) -> None:
+        if self._current.running:
+            fallback = has_fallback(self._task().service_annotations.labels)
+            self._networks.backends.set_fallback(self._id, fallback=fallback)
 
     def announce_balancing(self) -> None:
         self._networks.backends.set_balancing(self._id, spec.balancing_options(self._task()))

@@ -36,8 +36,19 @@ async def serve(service_task: ServiceTask) -> None:
 
 
 async def _become_healthy(service_task: ServiceTask) -> None:
-    await first_of(service_task.container.healthy(), service_task.reporter.report_failing_checks())
+    await first_of(
+        service_task.container.healthy(),
+        service_task.reporter.report_failing_checks(),
+        _follow_fallback(service_task),
+    )
     service_task.reporter.note_health()
+
+
+async def _follow_fallback(service_task: ServiceTask) -> None:
+    """Announce whether the starting task is a fallback, as its labels change, until cancelled."""
+    while True:
+        service_task.backend.announce_fallback()
+        await service_task.changes.changed(None)
 
 
 async def _finish(service_task: ServiceTask) -> None:

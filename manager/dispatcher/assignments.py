@@ -34,7 +34,7 @@ from swarm.model import (
     TaskState,
     TaskStatus,
 )
-from swarm.settings import balancing
+from swarm.settings import addressing, balancing
 from swarm.util.durations import MILLISECOND
 
 ADDRESS_DELAY: Final = 150 * MILLISECOND
@@ -42,6 +42,8 @@ ADDRESS_DELAY: Final = 150 * MILLISECOND
 
 Docker engines need this time to configure the address, and 150 ms has always been enough.
 """
+
+_LIVE_KEYS: Final = (*balancing.KEYS, addressing.FALLBACK)
 
 BATCH_INTERVAL: Final = 10 * MILLISECOND
 """Minimum interval between two incremental assignment messages, in nanoseconds."""
@@ -93,7 +95,7 @@ def is_assigned(task: Task | None, node_id: str) -> bool:
 
 def live_labels(service: Annotations) -> dict[str, str]:
     """Return the service labels whose changes also apply to tasks that are already running."""
-    return {key: service.labels[key] for key in balancing.KEYS if key in service.labels}
+    return {key: service.labels[key] for key in _LIVE_KEYS if key in service.labels}
 
 
 def affects_assignments(old: Service, new: Service) -> bool:
@@ -251,7 +253,7 @@ class AssignmentFeed:
         current = live_labels(last if service is None else service.spec.annotations)
         if current == live_labels(own):
             return task
-        others = {key: value for key, value in own.labels.items() if key not in balancing.KEYS}
+        others = {key: value for key, value in own.labels.items() if key not in _LIVE_KEYS}
         return replace(task, service_annotations=replace(own, labels=others | current))
 
     def _ready_at(self, task: Task, addresses: Mapping[str, str], now: int) -> int:

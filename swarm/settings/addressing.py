@@ -19,6 +19,7 @@ from typing import Final
 from swarm.errors import InvalidArgumentError
 from swarm.model import PortConfig
 from swarm.settings import label_intent
+from swarm.settings.label_values import is_on
 from swarm.util.ip import IPAddress, IPNetwork
 
 PUBLISH: Final = "overswarm.publish"
@@ -27,6 +28,12 @@ ADDRESS: Final = "overswarm.address"
 DISCOVERY: Final = "overswarm.discovery"
 SRV: Final = "overswarm.srv"
 FAMILIES: Final = (PUBLISH, VIP, ADDRESS, DISCOVERY, SRV)
+
+FALLBACK: Final = f"{DISCOVERY}.fallback"
+"""Boolean label: a name that no healthy task has leads to the starting ones.
+
+It is not a value of :data:`DISCOVERY`, whose changes replace tasks, also for older releases.
+"""
 
 MAX_PREFIXES: Final = 16
 """Maximum number of host address ranges on which one port can be published."""
@@ -143,6 +150,11 @@ def parse_lenient(labels: Mapping[str, str]) -> Addressing:
         return parse(labels, has_ports=False)
     except InvalidArgumentError:
         return NONE
+
+
+def has_fallback(labels: Mapping[str, str]) -> bool:
+    """Return whether a service's starting tasks can be reached while it has no healthy one."""
+    return is_on(labels, FALLBACK)
 
 
 def parse_prefixes(text: str) -> tuple[IPNetwork, ...]:

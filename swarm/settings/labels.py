@@ -249,6 +249,13 @@ LABELS: Final = (
     _addressing(addressing.VIP, "", "`ADDRESS, ...`", "the service's virtual addresses"),
     _addressing(addressing.ADDRESS, ".SLOT", "`ADDRESS, ...`", "the addresses of a slot's task"),
     _addressing(addressing.DISCOVERY, "", "`early`, `healthy`", "when tasks appear in DNS"),
+    Label(
+        key=addressing.FALLBACK,
+        parse=parse_boolean,
+        change=Change.AT_ONCE,
+        values="boolean",
+        meaning="lets containers reach the starting tasks by name while no task is healthy",
+    ),
     _addressing(addressing.SRV, ".NAME[/PROTOCOL]", "a port", "the port in SRV records"),
     Label(
         key=policy.ALLOW,

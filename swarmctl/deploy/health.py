@@ -7,6 +7,7 @@ from swarm.api.docker.swarmkit.specs_pb2 import HealthConfig, ServiceSpec
 from swarm.docker.convert import Json
 from swarm.features import FEATURES_LABEL, Feature
 from swarm.model import Node
+from swarm.settings.addressing import DISCOVERY, FALLBACK
 from swarm.settings.compose import HEALTH, HealthMode, container_names, health_mode
 from swarmctl.deploy.model import ClusterState, StackService
 from swarmctl.deploy.specs import is_job, labels_of, may_run_on
@@ -34,6 +35,18 @@ def set_health_mode(spec: ServiceSpec) -> None:
     if HEALTH not in labels_of(spec):
         rolls_back = spec.update.failure_action == specs_pb2.UPDATE_FAILURE_ACTION_ROLLBACK
         labels_of(spec)[HEALTH] = HealthMode.STRICT if rolls_back else HealthMode.PATIENT
+
+
+def set_fallback(spec: ServiceSpec, cluster: ClusterState) -> None:
+    """Let containers reach a service's starting tasks, unless its file says otherwise.
+
+    A deployed service without the label keeps its behaviour.
+    """
+    labels = labels_of(spec)
+    deployed = cluster.services.get(spec.annotations.name)
+    has_default = deployed is None or FALLBACK in labels_of(deployed.spec)
+    if has_default and FALLBACK not in labels and not is_job(spec):
+        labels[FALLBACK] = "false" if labels.get(DISCOVERY) == "healthy" else "true"
 
 
 def describe_health(service: StackService, cluster: ClusterState, *, image_has_check: bool) -> None:

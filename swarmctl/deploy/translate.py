@@ -21,7 +21,7 @@ from swarmctl.deploy.container import access_labels, container_spec
 from swarmctl.deploy.differences import check_links, describe_project, describe_service
 from swarmctl.deploy.existing_volumes import keep_volume_settings
 from swarmctl.deploy.files import add_files, describe_files, file_specs
-from swarmctl.deploy.health import describe_health, set_health_mode
+from swarmctl.deploy.health import describe_health, set_fallback, set_health_mode
 from swarmctl.deploy.host_ties import has_traefik_labels
 from swarmctl.deploy.keys import check_keys
 from swarmctl.deploy.model import (
@@ -81,6 +81,7 @@ def translate(project: Project, cluster: ClusterState, *, prune: bool = False) -
         except ValueError as error:  # protobuf refuses a number that does not fit its field
             service_report.refuse(f"a number is negative or too large ({error})")
             continue
+        set_fallback(spec, cluster)
         name = spec.annotations.name
         if name in stack.services:
             service_report.refuse(f"another service is also called {name}: rename one")

@@ -24,7 +24,7 @@ from agent.gossip.networkdb.wire import (
     encode,
     valid_name,
 )
-from agent.gossip.records import differs_only_in_portless, is_draining
+from agent.gossip.records import differs_only_in_portless, is_concealed, is_draining
 from agent.gossip.swim.queue import TransmitLimitedQueue
 from agent.gossip.timers import MergedAction
 from swarm.errors import InvalidArgumentError, PreconditionError
@@ -167,13 +167,21 @@ class Publisher:
         Engines up to version 28 act on the event's type: for them an update is always a drain, and
         any other change has to be a delete with the old value followed by a create. The delete
         ends a backend's connections, so it is left out for ``portless``, which engines ignore.
+
+        Of a concealed task, engines know only the name. A create repeats that name, but after an
+        update they would never delete it.
         """
         state = self._state
         events = []
         update = is_draining(key.table, value)
         current = self._own_entry(network, key)
         old = value if current is None else current.value
-        if old != value and not update and not differs_only_in_portless(key.table, old, value):
+        if is_concealed(key.table, old):
+            must_delete = update
+        else:
+            is_changed = old != value and not differs_only_in_portless(key.table, old, value)
+            must_delete = is_changed and not update
+        if must_delete:
             events.append(encode(self._event(TableAction.DELETE, network, key, old)))
         action = TableAction.UPDATE if update else TableAction.CREATE
         event = self._event(action, network, key, value)

@@ -112,6 +112,7 @@ UNGATED = {
     "overswarm.allow": "it has no effect without overswarm.policy, which is as old",
     "overswarm.schedule.timezone": "it has no effect without overswarm.schedule, which is as old",
     "overswarm.health": "older nodes use Swarm's health checks, and 'swarm deploy' says so",
+    "overswarm.discovery.fallback": "older nodes wait for health, and 'swarm deploy' says so",
     "overswarm.discard-images": "it only skips a wait",
     "overswarm.scheduler": RELEASED_UNGATED,
     "overswarm.encrypt-networks": RELEASED_UNGATED,

@@ -137,6 +137,7 @@ SERVICES = {
         {ip: (f"{ip}/24",) for ip in ("10.1.0.60", "10.1.0.160")},
     ),
     "discovery": (lambda w: backend(w).early, {"early": True, None: False}),
+    "discovery.fallback": (lambda w: backend(w).fallback, {"true": True, "no": False, None: False}),
     "srv.http": (lambda w: backend(w).named_ports, {"80": ("http:80/tcp",), None: ()}),
     "allow": (lambda w: policy(w).services["web"].allow, {"80 from a": "80 from a", None: ""}),
     "outbound": (
