@@ -289,7 +289,10 @@ def _unavailable(view: View, node_id: str) -> str:
 
 
 def _nodes(selector: pb.LogSelector, view: View) -> set[str]:
-    """Return the IDs of the existing nodes on which the selected tasks have started."""
+    """Return the IDs of the existing nodes on which containers of the selected tasks may exist.
+
+    Unlike in SwarmKit, that includes tasks that have not passed their health check yet.
+    """
     tasks: list[Task] = []
     for service_id in selector.service_ids:
         tasks.extend(view.tasks.by_service(service_id))
@@ -297,5 +300,5 @@ def _nodes(selector: pb.LogSelector, view: View) -> set[str]:
     return {
         task.node_id
         for task in tasks
-        if task.node_id in view.nodes and task.status.state >= TaskState.RUNNING
+        if task.node_id in view.nodes and task.status.state >= TaskState.STARTING
     }

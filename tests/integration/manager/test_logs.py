@@ -18,7 +18,7 @@ from swarm.presence import Presence
 
 @pytest.fixture
 async def service(swarm: Any) -> tuple[str, Any, str]:
-    """A service with one task on a node; returns the service's id, the node and the task's id."""
+    """A service whose task is not healthy yet; returns its id, the node and the task's id."""
     engine = await swarm.worker()
     session = await engine.register()
     await swarm.use_scheduler()
@@ -29,7 +29,7 @@ async def service(swarm: Any) -> tuple[str, Any, str]:
     made = (await swarm.control.CreateService(request)).service
     known = await session.assignments.until(lambda _: session.known())
     (task_id,) = known
-    await engine.report(session.id, task_id, types_pb2.TASK_STATE_RUNNING)
+    await engine.report(session.id, task_id, types_pb2.TASK_STATE_STARTING)
     return made.id, engine, task_id
 
 
