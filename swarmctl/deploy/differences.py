@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 from swarm.docker.convert import Json
+from swarm.reports.mesh import HOST_ADDRESSES
 from swarm.settings import interfaces
 from swarmctl.deploy.container import split_entry
 from swarmctl.deploy.files import KINDS
@@ -60,6 +61,11 @@ def describe_project(project: Project) -> Iterator[str]:
         )
     if any(service.get("ports") and service.get("networks") for service in services):
         yield "a published port needs a server that listens on all addresses, not on its own name"
+    if any(map(_uses_mesh, services)):
+        yield (
+            f"a client of a port on localhost, such as a proxy, appears as {HOST_ADDRESSES[4]}:"
+            " add that to the application's trusted proxies or allowed clients"
+        )
     if any(map(_reserves_memory, services)):
         yield "a memory reservation counts for scheduling, but sets no soft limit"
     for alias, targets in _links(project).items():
@@ -91,6 +97,11 @@ def _links(project: Project) -> dict[str, set[str]]:
             if "container_name" in project.services.get(target, {}):
                 targets[f"{project.name}-{target}-1"].add(target)
     return targets
+
+
+def _uses_mesh(service: Json) -> bool:
+    has_mesh_port = any(port.get("mode") != "host" for port in service.get("ports", ()))
+    return has_mesh_port and service.get("network_mode") != "host"
 
 
 def _reserves_memory(service: Json) -> bool:

@@ -14,6 +14,7 @@ from swarm.docker.client import EngineError
 from swarm.docker.network_choice import NetworkChoice
 from swarm.docker.reloads import release_of
 from swarm.errors import HostError
+from swarm.reports.mesh import HOST_ADDRESSES
 from swarmctl.docker_snap import snap_problem
 from swarmctl.migrate import (
     additions,
@@ -198,7 +199,8 @@ def announce(plan: Plan) -> Iterator[str]:
         yield (
             "Tasks will see the real addresses of the routing mesh's clients, instead of addresses"
             f" in the ingress subnet ({', '.join(plan.mesh_subnets)}). If a server has that subnet"
-            " as an allowlist or a trusted proxy, add the addresses of its clients or proxies."
+            " as an allowlist or a trusted proxy, add the addresses of its clients or proxies,"
+            f" and {HOST_ADDRESSES[4]} for those that connect through localhost."
         )
 
 

@@ -252,3 +252,15 @@ def test_a_service_with_net_admin_learns_of_its_interfaces(cluster):
     assert notes(cap_add=["NET_ADMIN"]) == (True, True)
     assert notes(cap_add=["ALL"], deploy=labelled) == (True, False)
     assert notes(cap_add=["NET_ADMIN"], internal=True) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("port", "settings", "count"),
+    [({}, {}, 1), ({"mode": "host"}, {}, 0), ({}, {"network_mode": "host"}, 0)],
+)
+def test_the_plan_says_once_how_a_proxy_on_the_host_appears(cluster, port, settings, count):
+    services = {
+        key: {"ports": [{"target": 80, "published": number, **port}], **settings}
+        for key, number in (("web", "8080"), ("api", "8081"))
+    }
+    assert shown(deploy(cluster, **services), cluster).count("169.254.6.5") == count

@@ -106,6 +106,12 @@ def test_a_container_with_the_socket_restarts_before_its_sidecar(promise):
     assert problems(promise, before, containers=restarted) == []
 
 
+def test_the_check_names_the_address_of_clients_on_localhost():
+    plan = Plan(before=Inventory(), mesh_subnets=("10.0.0.0/24",))
+    assert " ".join(announce(plan)).count("169.254.6.5") == 1
+    assert "169.254.6.5" not in " ".join(announce(Plan(before=Inventory())))
+
+
 def test_a_port_that_hangs_up_does_not_count_as_open(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
         target = f"127.0.0.1:{server.getsockname()[1]}"
