@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import HealthConfig, ServiceSpec
 from swarm.docker.convert import Json
@@ -12,6 +14,9 @@ from swarm.settings.compose import HEALTH, HealthMode, container_names, health_m
 from swarmctl.deploy.model import ClusterState, StackService
 from swarmctl.deploy.specs import is_job, labels_of, may_run_on
 from swarmctl.deploy.values import nonzero_duration
+
+_DEFAULT_INTERVAL: Final = 30
+_DEFAULT_RETRIES: Final = 3
 
 
 def health_check(check: Json) -> HealthConfig | None:
@@ -28,6 +33,13 @@ def health_check(check: Json) -> HealthConfig | None:
         start_interval=nonzero_duration(check.get("start_interval")),
         retries=check.get("retries", 0),
     )
+
+
+def seconds_until_unhealthy(spec: ServiceSpec) -> int:
+    """Return how long Compose would wait for a service's health, if its image sets no times."""
+    check = spec.task.container.healthcheck
+    interval = check.interval.ToSeconds() if check.HasField("interval") else _DEFAULT_INTERVAL
+    return check.start_period.ToSeconds() + interval * (check.retries or _DEFAULT_RETRIES)
 
 
 def set_health_mode(spec: ServiceSpec) -> None:

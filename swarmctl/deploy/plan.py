@@ -6,10 +6,10 @@ A plan names the settings that change but not their values, any of which could b
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from typing import Final
 
-from swarm.api.docker.swarmkit import types_pb2
+from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.reports.rollout import RolloutPhase
 from swarmctl.deploy.changes import FOR_NEW_TASKS, changed_settings, replaces_tasks
 from swarmctl.deploy.files import new_files
@@ -35,6 +35,17 @@ class Action(StrEnum):
     KEEP = "keep"
 
 
+class Start(Enum):
+    """What a service needs of the dependencies that it lists with ``service_started``."""
+
+    WHEN_READY = auto()
+    """They are ready. This protects a version that serves, and a job's only run."""
+    CAUTIOUS = auto()
+    """They are ready, or seem stuck. The service might not get over a start without them."""
+    EAGER = auto()
+    """Their containers have started, as under Compose."""
+
+
 @dataclass(slots=True)
 class Step:
     """The action for one service. ``force`` replaces its tasks even if their spec is the same."""
@@ -43,6 +54,7 @@ class Step:
     action: Action
     reason: str = ""
     force: bool = False
+    start: Start = Start.WHEN_READY
 
     @property
     def starts_tasks(self) -> bool:
@@ -63,6 +75,8 @@ def plan(stack: Stack, cluster: ClusterState) -> list[Step]:
             if step.starts_tasks and job.action is Action.KEEP and runs_once(job.service.spec):
                 job.action = Action.RUN
                 job.reason = f"before {step.service.name}"
+    for step in steps.values():
+        step.start = _start(step, cluster)
     return list(steps.values())
 
 
@@ -141,6 +155,24 @@ def _step(service: StackService, cluster: ClusterState) -> Step:
     elif "placement" in changes:
         reason += "; no running task moves"
     return Step(service, Action.UPDATE, reason) if changes else Step(service, Action.KEEP)
+
+
+def _start(step: Step, cluster: ClusterState) -> Start:
+    service = step.service
+    spec = service.spec
+    if is_job(spec):
+        return Start.WHEN_READY
+    if step.action is Action.KEEP:
+        return Start.EAGER
+    if step.action is not Action.CREATE:
+        states = {task.status.state for task in cluster.tasks_of(service.name)}
+        # With a failure action, an early crash would end the update.
+        if types_pb2.TASK_STATE_RUNNING in states or not service.resumes:
+            return Start.WHEN_READY
+    policy = spec.task.restart
+    is_server = policy.condition == specs_pb2.RESTART_CONDITION_ANY or bool(spec.endpoint.ports)
+    is_retried = policy.condition != specs_pb2.RESTART_CONDITION_NONE and not policy.max_attempts
+    return Start.EAGER if is_server and is_retried else Start.CAUTIOUS
 
 
 def _follow_dependencies(step: Step, earlier: dict[str, Step]) -> None:

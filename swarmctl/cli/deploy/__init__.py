@@ -22,7 +22,7 @@ a report (``docs/reference/faults.md``):
    phase and a wait. The errors of pending tasks and the messages of waiting updates are the texts
    of the same waits.
 5. ``Watch.observe`` in ``watch`` decides whether the deployment continues, has succeeded or has
-   failed.
+   failed. ``order`` says when each service is submitted, and when its crashes are excused.
 
 The managers of Docker and of earlier releases send no reports, so
 :mod:`swarmctl.cli.services.compat_rollout` guesses one. Status messages are meant for people: only

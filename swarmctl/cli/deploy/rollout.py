@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from dataclasses import dataclass, field
 from typing import Final
@@ -14,6 +15,7 @@ from swarm.errors import DeadlineError, PreconditionError, StaleError, SwarmErro
 from swarm.process.daemon_socket import DaemonUnreachableError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.failure import describe_task
+from swarmctl.cli.deploy.order import Order
 from swarmctl.cli.deploy.submit import Submitter
 from swarmctl.cli.deploy.watch import Watch
 from swarmctl.cli.services.wait import POLL_INTERVAL
@@ -40,7 +42,7 @@ class Rollout:
     api: Api
     submitter: Submitter
     steps: list[Step]
-    _watches: dict[str, Watch] = field(default_factory=dict)
+    _order: Order = field(init=False)
     _shown: dict[str, str] = field(default_factory=dict)
 
     def run(self, timeout: float) -> None:
@@ -49,16 +51,18 @@ class Rollout:
         Raises:
             PreconditionError: a service has failed, or the time is up.
         """
-        deadline = time.monotonic() + timeout
+        deadline = time.monotonic() + (timeout or math.inf)
+        self._order = Order(self.steps, deadline)
         interval = POLL_INTERVAL
         while True:
             shown = dict(self._shown)
             unfinished = [step for step in self.steps if not self._advance(step)]
             if not unfinished:
                 return
-            if timeout and time.monotonic() >= deadline:
+            self._order.update(time.monotonic())
+            if time.monotonic() >= deadline:
                 names = [step.service.name for step in unfinished]
-                name = min(names, key=self._is_ready)
+                name = min(names, key=self._order.is_ready)
                 status = self._shown.get(name, "not started")
                 raise self._failure(name, f"not ready after {timeout:g}s (--timeout): {status}")
             has_progressed = shown != self._shown
@@ -69,19 +73,14 @@ class Rollout:
         """Submit a service if its turn has come, check on it, and return whether it is done."""
         name = step.service.name
         try:
-            has_ports = step.service.waits_for <= self._watches.keys()
-            is_due = has_ports and all(map(self._is_ready, step.service.dependencies))
-            if name not in self._watches and is_due:
+            if name not in self._order.watches and self._order.is_due(name):
                 self._start(step)
-            return name in self._watches and self._poll(name)
+            return name in self._order.watches and self._poll(name)
         except _TRANSIENT as error:
             self._show(name, f"retrying: {error}")
             return False
         except SwarmError as error:
             raise self._failure(name, str(error)) from error
-
-    def _is_ready(self, name: str) -> bool:
-        return name in self._watches and self._watches[name].is_ready
 
     def _start(self, step: Step) -> None:
         name = step.service.name
@@ -90,12 +89,16 @@ class Rollout:
             return
         stored = self.api.get(path("services", name))
         is_stored = self.submitter.is_stored(step, from_json(ServiceSpec, stored["Spec"]))
-        self._watches[name] = Watch(stored, resumes=step.service.resumes)
+        is_ahead = step.starts_tasks and not self._order.has_dependencies(name)
+        watch = Watch(stored, resumes=step.service.resumes, is_ahead=is_ahead)
+        self._order.add(name, watch, time.monotonic())
         if not is_stored:
             raise PreconditionError("the service was rolled back or changed during the deployment")
 
     def _poll(self, name: str) -> bool:
-        watch = self._watches[name]
+        watch = self._order.watches[name]
+        watch.is_excused = self._order.excuses_crashes(name, time.monotonic())
+        watch.has_dependencies = self._order.has_dependencies(name)
         watch.poll(self.api)
         self._show(name, watch.text)
         return watch.is_done
@@ -107,14 +110,15 @@ class Rollout:
 
     def _failure(self, name: str, reason: str) -> PreconditionError:
         lines = [f"{name}: {reason}"]
-        watch = self._watches.get(name)
+        watches = self._order.watches
+        watch = watches.get(name)
         if watch is not None and watch.suspect is not None:
             hostname = self.submitter.cluster.hostname(watch.suspect.node_id)
             lines += describe_task(self.api, watch.suspect, hostname)
         changing = [step.service.name for step in self.steps if step.action is not Action.KEEP]
         others = [other for other in changing if other != name]
-        if submitted := [other for other in others if other in self._watches]:
+        if submitted := [other for other in others if other in watches]:
             lines.append(f"Already changed: {', '.join(submitted)}")
-        if untouched := [other for other in others if other not in self._watches]:
+        if untouched := [other for other in others if other not in watches]:
             lines.append(f"Not changed: {', '.join(untouched)}")
         return PreconditionError("\n".join(lines))

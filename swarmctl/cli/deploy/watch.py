@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
@@ -43,17 +44,30 @@ class Watch:
     Args:
         submitted: the service as it was stored by the deployment, or found unchanged.
         resumes: whether replicas may recover from the failures that have paused an update.
+        is_ahead: whether it was submitted before its dependencies were ready. If a replica then
+            fails for good, the service is started once more when they are.
 
     Attributes:
+        is_excused: whether crashes are tolerated for now. The caller sets it.
+        has_dependencies: whether its dependencies are ready. The caller sets it.
         text: the service's progress.
+        has_started: whether a container of the new version has started.
+        is_failing: whether a replica of the new version has failed, and does not run again yet.
         is_ready: whether all its tasks run the new version, or have completed.
         is_done: whether it has also been ready for its monitoring period.
         has_recovered: whether its update is paused, and can now be resumed.
         suspect: the task that best explains a failure or a delay, if any.
     """
 
-    def __init__(self, submitted: Json, *, resumes: bool = False) -> None:
+    def __init__(self, submitted: Json, *, resumes: bool = False, is_ahead: bool = False) -> None:
         self._resumes = resumes
+        self._is_ahead = is_ahead
+        self._second_start: Json | None = None
+        """The spec that starts the service once more, until the managers have stored it."""
+        self.is_excused = False
+        self.has_dependencies = True
+        self.has_started = False
+        self.is_failing = False
         self.has_recovered = False
         self.text = ""
         self.is_ready = False
@@ -61,13 +75,25 @@ class Watch:
         self.suspect: TaskReport | None = None
         self._service_id: str = submitted["ID"]
         self._spec = submitted["Spec"]
-        self._past: set[str] | None = None
-        """The IDs of the tasks that had failed before the first report. They do not count."""
+        self._seen: set[str] | None = None
+        """The IDs of the known failed tasks. Those in the first report do not count."""
         self._failures: dict[tuple[int, str], dict[str, TaskReport]] = {}
         """The failed tasks of each slot, by ID."""
 
+    @property
+    def keeps_failing(self) -> bool:
+        """Whether a replica has failed often enough to end the deployment."""
+        return any(self._are_too_many(failures.values()) for failures in self._failures.values())
+
+    def forget_crashes(self) -> None:
+        """Count anew, because a service has come up that the replicas may have been missing."""
+        for failures in self._failures.values():
+            for task in list(failures.values()):
+                if task.status.state is not TaskState.REJECTED:
+                    del failures[task.id]
+
     def poll(self, api: Api) -> None:
-        """Read the service's state, and resume its update if need be. Raises as :meth:`observe`."""
+        """Read the service's state, and resume or restart it if due. Raises as :meth:`observe`."""
         try:
             report = read_rollout(api, self._service_id)
             service = api.get(path("services", self._service_id))
@@ -77,10 +103,10 @@ class Watch:
         except NotFoundError:
             raise PreconditionError("the service was removed") from None
         self.observe(report, spec)
-        if self.has_recovered:
+        if self.has_recovered or (self._second_start and self.has_dependencies):
             version = service["Version"]["Index"]
             target = path("services", self._service_id, "update", version=version, policyChecked=1)
-            api.call("POST", target, spec)
+            api.call("POST", target, self._second_start or spec)
 
     def observe(self, report: RolloutReport, spec: Json) -> None:
         """Take in a report, and the spec that it is about.
@@ -93,6 +119,9 @@ class Watch:
             self.text = "scheduled"
             self.is_ready = self.is_done = True
             return
+        if spec == self._second_start:
+            self._spec, self._second_start, self._is_ahead = spec, None, False
+            self.forget_crashes()
         if spec != self._spec:
             self._handle_other_spec(report)
             return
@@ -103,12 +132,21 @@ class Watch:
             report = _accept_finished(report, monitor)
         self.text = describe_progress(report)
         self.suspect = _find_suspect(report)
+        self.has_started |= any(map(_has_started, report.slots))
+        self.is_failing = report.last_failure is not None
+        if self._is_ahead and any(map(_has_run_in_vain, report.slots)):
+            self._second_start = copy.deepcopy(spec)
+            template = self._second_start["TaskTemplate"]
+            template["ForceUpdate"] = template.get("ForceUpdate", 0) + 1
+            self.text = "stopped; it starts once more when its dependencies are ready"
+            self._count_failures(report, is_excused=True)
+            return
         if may_recover and report.phase is RolloutPhase.PAUSED:
             self.has_recovered = _has_recovered(report, monitor)
         else:
             check_viable(report)
         if not report.is_job:  # A job's restart policy has a limit.
-            self._count_failures(report)
+            self._count_failures(report, is_excused=self.is_excused)
         self.is_ready = report.phase in {RolloutPhase.SETTLING, RolloutPhase.COMPLETE}
         self.is_done = report.phase is RolloutPhase.COMPLETE
 
@@ -126,21 +164,27 @@ class Watch:
             raise PreconditionError("the update failed, and was rolled back")
         self.text = "rolling back"
 
-    def _count_failures(self, report: RolloutReport) -> None:
-        if self._past is None:
-            self._past = {slot.failure.id for slot in report.slots if slot.failure is not None}
+    def _count_failures(self, report: RolloutReport, *, is_excused: bool) -> None:
+        if self._seen is None:
+            self._seen = {slot.failure.id for slot in report.slots if slot.failure is not None}
         for slot in report.slots:
             task = slot.failure
-            if task is None or not task.is_current or task.id in self._past:
+            if task is None or not task.is_current or task.id in self._seen:
                 continue
+            self._seen.add(task.id)
             failures = self._failures.setdefault((slot.number, slot.node_id), {})
             failures[task.id] = task
-            if len(failures) >= MAX_FAILURES and not self._may_await_peer(failures.values()):
+            has_run = any(
+                other.status.state is not TaskState.REJECTED for other in failures.values()
+            )
+            if self._are_too_many(failures.values()) and not (has_run and is_excused):
                 self.suspect = task
-                states = {failure.status.state for failure in failures.values()}
-                verb = "failed to start" if states == {TaskState.REJECTED} else "stopped"
+                verb = "stopped" if has_run else "failed to start"
                 reason = f"a replica has {verb} {len(failures)} times"
                 raise PreconditionError(with_old_version(reason, report))
+
+    def _are_too_many(self, failures: Collection[TaskReport]) -> bool:
+        return len(failures) >= MAX_FAILURES and not self._may_await_peer(failures)
 
     def _may_await_peer(self, failures: Collection[TaskReport]) -> bool:
         """Return whether a replica has crashed for so short a time that a peer may be starting."""
@@ -155,6 +199,20 @@ class Watch:
 
 def _count(report: RolloutReport, phase: SlotPhase) -> int:
     return sum(slot.phase is phase for slot in report.slots)
+
+
+def _has_run(task: TaskReport | None) -> bool:
+    """Return whether a task has the new version, and its node has started its container."""
+    states = {TaskState.STARTING, TaskState.RUNNING, TaskState.COMPLETE, TaskState.FAILED}
+    return task is not None and task.is_current and task.status.state in states
+
+
+def _has_started(slot: SlotReport) -> bool:
+    return _has_run(slot.task) or _has_run(slot.failure)
+
+
+def _has_run_in_vain(slot: SlotReport) -> bool:
+    return slot.phase is SlotPhase.GIVEN_UP and _has_run(slot.task)
 
 
 def _may_recover(report: RolloutReport) -> bool:
