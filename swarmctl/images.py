@@ -29,15 +29,18 @@ def push_image(
     name: str = "",
     progress: PushProgress | None = None,
     platform: str = "",
+    project: str = "",
 ) -> Pushed:
     """Store an image on all reachable managers. ``name`` defaults to the image's repository.
 
-    ``platform``, such as ``linux/arm64``, selects a part of a multi-platform image.
+    ``platform``, such as ``linux/arm64``, selects a part of a multi-platform image. A deployment
+    names its ``project``, whose later deployments then free the image.
 
     Raises:
         NotFoundError: the engine has no such image.
     """
-    return _push(client, pb.PushImageRequest(image=image, name=name, platform=platform), progress)
+    request = pb.PushImageRequest(image=image, name=name, platform=platform, project=project)
+    return _push(client, request, progress)
 
 
 def reference_of(client: Client, image: str, *, name: str = "", platform: str = "") -> str:

@@ -110,7 +110,7 @@ class EngineImages:
     async def untag(self, tag: str) -> None:
         """Remove a tag, and its image if that has no other, unless the engine still needs it."""
         try:
-            await self._engine.call("DELETE", f"/images/{tag}", query={"noprune": "1"})
+            await self._engine.call("DELETE", f"/images/{tag}")
         except EngineError as error:  # usually, a stopped container uses it
             log.debug("image.not_removed", image=tag, reason=str(error))
         else:

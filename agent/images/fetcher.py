@@ -36,6 +36,9 @@ DOWNLOADS: Final = "downloads"
 LAYERS_FILE: Final = "image-layers.json"
 
 CLEANUP_SECONDS: Final = 600.0
+SETTLE_SECONDS: Final = 15.0
+"""Time from the arrival of a new image to a clean-up, in which its deployment frees older ones."""
+
 RESUME_SECONDS: Final = 3600
 """How long an interrupted download is kept for the next attempt."""
 
@@ -56,6 +59,7 @@ class ImageFetcher:
         self._session = session
         self._dialer = dialer
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._has_new_image = asyncio.Event()
 
     @cached_property
     def _images(self) -> EngineImages:
@@ -81,6 +85,7 @@ class ImageFetcher:
             )
             await self._install(download, progress)
             await on_disk(shutil.rmtree, directory, ignore_errors=True)
+        self._has_new_image.set()
         return reference.local_tag
 
     async def _install(self, download: Download, progress: Progress) -> None:
@@ -110,7 +115,7 @@ class ImageFetcher:
         log.info("image.loaded", image=record.reference, fetched_layers=fetched, shared_layers=skip)
 
     async def run(self) -> None:
-        """Remove obsolete images and files regularly, until cancelled."""
+        """Remove obsolete images and files regularly and after downloads, until cancelled."""
         while True:
             await self._session.active()
             await self._remove_old_files()
@@ -119,7 +124,10 @@ class ImageFetcher:
                 await self._remove_obsolete_images()
             except SwarmError as error:
                 log.debug("images.cleanup_postponed", reason=str(error))
-            await asyncio.sleep(CLEANUP_SECONDS)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._has_new_image.wait(), CLEANUP_SECONDS)
+                await asyncio.sleep(SETTLE_SECONDS)
+            self._has_new_image.clear()
 
     async def _remove_obsolete_images(self) -> None:
         tags = await self._images.own_tags()

@@ -7,14 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import structlog
+
 from manager.cluster.features import lacks
-from manager.cluster.images import images_in_use
 from manager.images.replicator import Replicator
+from manager.images.retention import Needs
 from swarm.api.overswarm.v1.images_pb2 import ImageRecord
 from swarm.errors import InvariantError, PreconditionError, SwarmError, UnavailableError
 from swarm.features import Feature
 from swarm.images.reference import parse
 from swarm.model import NodeRole, Reachability
+
+log = structlog.get_logger(__name__)
 
 
 class ImageLossError(PreconditionError):
@@ -24,15 +28,16 @@ class ImageLossError(PreconditionError):
 async def evacuate(replicator: Replicator, node_id: str) -> None:
     """Return once every image in use that a manager has is also on a manager that stays.
 
-    A copy that is cancelled resumes with the next call.
+    A copy that is cancelled resumes with the next call. The images that only releases keep are
+    copied too, but a failure to do so is only logged.
 
     Raises:
         ImageLossError: an image cannot be copied.
         UnavailableError: the manager is alive, but has not listed its images.
     """
     staying = _staying(replicator, node_id)
-    users = images_in_use(replicator.store.view)
-    doubtful = sorted(users)
+    needs = Needs.of(replicator.store.view)
+    doubtful = sorted(needs.references())
     if replicator.node_id in staying:
         doubtful = [
             reference for reference in doubtful if not await replicator.storage.has(reference)
@@ -46,18 +51,22 @@ async def evacuate(replicator: Replicator, node_id: str) -> None:
         records = copies.get(reference, {})
         if records.keys() & staying:
             continue
-        if node_id in inventory.failures and _should_answer(replicator, node_id):
+        users = needs.services.get(reference)
+        if users and node_id in inventory.failures and _should_answer(replicator, node_id):
             reason = inventory.failures[node_id]
             raise UnavailableError(f"manager {name} has not listed its images: {reason}")
         if node_id not in records:
             continue
-        if failures := await _copy_to_one(replicator, records[node_id], node_id, staying):
+        failures = await _copy_to_one(replicator, records[node_id], node_id, staying)
+        if failures and users:
             raise ImageLossError(
                 f"manager {name} has the only copy of image {parse(reference).name}, which"
-                f" {', '.join(sorted(users[reference]))} may need, and no other manager can store"
+                f" {', '.join(sorted(users))} may need, and no other manager can store"
                 f" it ({'; '.join(failures)}): correct that, or give up the image with"
                 f" 'swarm node demote --force {name}'"
             )
+        if failures:
+            log.warning("image.not_copied", image=reference, reason="; ".join(failures))
 
 
 def _staying(replicator: Replicator, leaving_id: str) -> list[str]:

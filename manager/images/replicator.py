@@ -7,7 +7,7 @@ and drops those that have expired. A push or a removal also contacts the others 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -16,6 +16,7 @@ import structlog
 from manager.clock import Clock
 from manager.cluster.features import lacks
 from manager.cluster.images import images_in_use
+from manager.images.retention import Needs
 from manager.images.storage import ImageStorage, has_expired
 from manager.store import Store
 from manager.store.tables import name_of
@@ -86,16 +87,16 @@ class Replicator:
             await self._copy_missing(copies)
         if self.storage.records:
             await self.read_barrier()  # an outdated store must not decide what is unused
-            await self.storage.expire(images_in_use(self.store.view), self.clock.wall())
+            await self.storage.expire(Needs.of(self.store.view).references(), self.clock.wall())
         await self.storage.sweep()
 
     async def _copy_missing(self, copies: dict[str, dict[str, pb.ImageRecord]]) -> None:
-        used = images_in_use(self.store.view)
+        used, released = Needs.of(self.store.view)
         for reference in sorted(copies, key=lambda reference: reference not in used):
             if self.node_id in copies[reference]:
                 continue
             source, record = max(copies[reference].items(), key=lambda copy: copy[1].used_at)
-            is_current = not has_expired(record, self.clock.wall())
+            is_current = reference in released or not has_expired(record, self.clock.wall())
             is_wanted = is_current and await self.storage.lacks(record)
             if reference in used or is_wanted:
                 try:
@@ -125,6 +126,18 @@ class Replicator:
         await self.storage.merge(records, used, self.clock.wall())
         if has_tombstones:
             await self.storage.sweep()
+
+    async def remove(self, records: Iterable[pb.ImageRecord]) -> None:
+        """Remove images from all managers, unless they have been pushed again since."""
+        now = self.clock.wall()
+        tombstones = [
+            pb.ImageRecord(
+                reference=record.reference, removed=True, pushed_at=record.pushed_at, used_at=now
+            )
+            for record in records
+        ]
+        await self.merge(tombstones)
+        await self.exchange()
 
     async def copy(self, offered: pb.ImageRecord, source_id: str, progress: Progress) -> None:
         """Download an image unless this manager has it, preferably from manager ``source_id``."""

@@ -142,7 +142,7 @@ class ImageStorage:
                     if is_newer and record.reference not in used and not has_expired(record, now):
                         await self._save(_copy(record))
                 elif own is not None and not own.removed:
-                    await self._advance(own, record.pushed_at, record.used_at)
+                    await self._advance(own, record, record.used_at)
 
     async def expire(self, used: Container[str], now: int) -> None:
         """Note which images are in use, and drop the records that have expired."""
@@ -150,7 +150,7 @@ class ImageStorage:
             for reference, record in list(self.records.items()):
                 if reference in used and not record.removed:
                     if now - record.used_at > TOUCH_SECONDS * SECOND:
-                        await self._advance(record, record.pushed_at, now)
+                        await self._advance(record, record, now)
                 elif has_expired(record, now):
                     with disk_errors(self._root):
                         await on_disk(self._path(reference).unlink, missing_ok=True)
@@ -189,10 +189,12 @@ class ImageStorage:
     def _has_blob(self, blob: Blob) -> bool:
         return bool(DIGEST.fullmatch(blob.digest)) and self.blobs.has(blob.digest, blob.size)
 
-    async def _advance(self, record: ImageRecord, pushed_at: int, used_at: int) -> None:
-        if pushed_at > record.pushed_at or used_at > record.used_at:
+    async def _advance(self, record: ImageRecord, other: ImageRecord, used_at: int) -> None:
+        latest = other if other.pushed_at > record.pushed_at else record
+        if latest is not record or used_at > record.used_at:
             updated = _copy(record)
-            updated.pushed_at = max(record.pushed_at, pushed_at)
+            updated.pushed_at = latest.pushed_at
+            updated.projects[:] = latest.projects
             updated.used_at = max(record.used_at, used_at)
             await self._save(updated)
 

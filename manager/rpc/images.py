@@ -11,11 +11,12 @@ from typing import Any, Final
 
 import structlog
 
-from manager.cluster.images import images_in_use, needs_image
+from manager.cluster.images import needs_image
 from manager.images.evacuation import evacuate
 from manager.images.host import HostSockets
 from manager.images.importer import Importer
 from manager.images.replicator import Replicator
+from manager.images.retention import Needs, left_over, pushers
 from manager.images.storage import blobs_of
 from manager.images.transfers import TransferLimiter
 from manager.rpc import audit
@@ -96,8 +97,9 @@ class Images:
             self._storage.release(importer.written)
             record.used_at = self._replicator.clock.wall()
             # The push must override a tombstone, even one from a manager whose clock is ahead.
-            previous = self._storage.records.get(record.reference, pb.ImageRecord())
-            record.pushed_at = max(record.used_at, previous.pushed_at + 1)
+            previous = self._storage.records.get(record.reference)
+            record.pushed_at = max(record.used_at, previous.pushed_at + 1 if previous else 0)
+            record.projects.extend(pushers(previous, request.project))
             await self._storage.add(record)
         return record
 
@@ -105,7 +107,7 @@ class Images:
         return Importer(self._host, self._storage.blobs, await self._storage.layers())
 
     async def ListImages(self, _: pb.ListImagesRequest, caller: Caller) -> pb.ListImagesResponse:
-        users = images_in_use(await self._client.read())
+        users, projects = Needs.of(await self._client.read())
         inventory = await self._replicator.exchange()
         copies = inventory.copies()
         response = pb.ListImagesResponse(
@@ -120,6 +122,7 @@ class Images:
                 pushed_at=max((record.pushed_at for record in records.values()), default=0),
                 managers=sorted(map(self._replicator.name_of, records)),
                 services=sorted(users.get(reference, ())),
+                projects=sorted(projects.get(reference, ())),
             )
         return response
 
@@ -127,23 +130,28 @@ class Images:
         image = parse(request.reference)
         copies = (await self._replicator.exchange()).copies().get(request.reference)
         view = await self._client.read()
-        if services := images_in_use(view).get(request.reference):
+        needs = Needs.of(view)
+        if services := needs.services.get(request.reference):
             raise PreconditionError(
                 f"image {image.name} is in use, or needed for a rollback,"
                 f" by these services: {', '.join(sorted(services))}"
             )
         if not copies:
             raise NotFoundError(f"no manager has the image {image}")
-        tombstone = pb.ImageRecord(
-            reference=request.reference,
-            removed=True,
-            pushed_at=max(record.pushed_at for record in copies.values()),
-            used_at=self._replicator.clock.wall(),
-        )
-        await self._replicator.merge([tombstone])
         audit.record(caller, [f"remove image {image}"], view)
-        await self._replicator.exchange()
-        return pb.RemoveImageResponse()
+        await self._replicator.remove([max(copies.values(), key=lambda copy: copy.pushed_at)])
+        return pb.RemoveImageResponse(projects=sorted(needs.projects.get(request.reference, ())))
+
+    async def FreeImages(
+        self, request: pb.FreeImagesRequest, caller: Caller
+    ) -> pb.FreeImagesResponse:
+        view = await self._client.read()
+        records = self._storage.records
+        if old := left_over(view, records.values(), request.project, self._replicator.clock.wall()):
+            audit.record(caller, [f"remove image {record.reference}" for record in old], view)
+            await self._replicator.remove(old)
+        kept = Needs.of(self._client.store.view).kept_by_nodes(records)
+        return pb.FreeImagesResponse(kept=sorted(kept))
 
     async def Evacuate(self, _: pb.EvacuateRequest, caller: Caller) -> pb.EvacuateResponse:
         if self._storage.records:
@@ -166,7 +174,7 @@ class ImageTransfer:
         self._replicator = replicator
         self._storage = replicator.storage
         self._limiter = TransferLimiter(replicator.clock.monotonic)
-        self._used: tuple[int, set[str]] = (-1, set())  # The references in use at a store index.
+        self._needs = (-1, Needs({}, {}))  # The needs at a store index.
 
     async def GetImage(self, request: pb.ImageRequest, caller: Caller) -> pb.ImageRecord:
         await self._authorize(request.reference, caller)
@@ -191,13 +199,12 @@ class ImageTransfer:
 
     async def FindObsolete(self, request: pb.ImageTags, caller: Caller) -> pb.ImageTags:
         view = await self._client.read()
-        index, used = self._used
+        index, needs = self._needs
         if index != self._client.store.index:
-            used = set(images_in_use(view))
-            self._used = (self._client.store.index, used)
-        records = self._storage.records.values()
-        stored = {record.reference for record in records if not record.removed}
-        kept = {parse(reference).local_tag for reference in used | stored}
+            needs = Needs.of(view)
+            self._needs = (self._client.store.index, needs)
+        references = needs.kept_by_nodes(self._storage.records)
+        kept = {parse(reference).local_tag for reference in references}
         return pb.ImageTags(tags=sorted(set(request.tags) - kept))
 
     async def ExchangeRecords(self, request: pb.ImageRecords, caller: Caller) -> pb.ImageRecords:

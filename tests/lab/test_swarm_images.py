@@ -25,8 +25,11 @@ from support.lab.releases import stop
 from support.waiting import eventually
 
 from swarm.api.overswarm.v1.images_pb2 import ImageRecord
+from swarm.contract import DAEMON_SOCKET
 from swarm.images.reference import parse
-from swarmctl.images import reference_of
+from swarmctl.cli.api import Api
+from swarmctl.cli.deploy.old_images import free_old_images, free_replaced_images, tag_built_image
+from swarmctl.images import push_image, reference_of
 from swarmctl.lab.image import busybox_image
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
@@ -209,6 +212,60 @@ def test_nodes_remove_only_the_images_that_the_managers_have_dropped(cluster):
         assert tag in before
         restart(cluster, host)  # an agent cleans up when it starts
         eventually(lambda host=host: tags(cluster, host), before - {tag})
+
+
+def check_that_old_images_are_freed(cluster, host, capsys):
+    run = partial(docker, cluster.lab, host)
+    api = Api(f"unix://{cluster.lab.state.run_dir(host) / DAEMON_SOCKET}")
+    load(cluster.lab, host, "base:latest", layers_of("base"))
+    base = run("create", "base")
+    ids = {}
+
+    def build(version, project="shop"):
+        labels = f"--change=LABEL com.docker.compose.project={project} version={host}-{version}"
+        ids[version] = run("commit", labels, base).removeprefix("sha256:")
+
+    def remaining():
+        existing = run("images", "-aq", "--no-trunc")
+        return {version for version, image_id in ids.items() if image_id in existing}
+
+    with cluster.lab.client(host) as client:
+        for version in ("old", "tagged", "held", "by-hand"):
+            build(version)
+            project = "" if version == "by-hand" else "shop"
+            pushed = push_image(client, ids[version], name="shop-web", project=project)
+            tag_built_image(api, ids[version], parse(pushed.reference))
+        build("never-pushed")
+        build("named-by-id")
+        build("foreign", project="blog")
+        by_id = f"--image={ids['named-by-id'][:12]}"
+        cluster.swarm(host, "service", "create", "-d", "--name=by-id", "--replicas=0", by_id)
+        run("tag", ids["tagged"], "mine:1")
+        holder = run("create", ids["held"])
+        free_old_images(api, client, "shop")
+        assert remaining() == {"tagged", "held", "by-hand", "named-by-id", "foreign"}
+        run("rm", holder)
+        free_old_images(api, client, "shop")
+        free_replaced_images(api, client, [f"sha256:{digest}" for digest in ids.values()])
+        assert remaining() == {"tagged", "by-hand", "named-by-id"}
+        assert capsys.readouterr().err == ""
+        free_old_images(Api(f"unix://{cluster.lab.state.run_dir(host)}/no/socket"), client, "shop")
+        assert "an old image may remain" in capsys.readouterr().err
+    run("rm", base)
+
+
+@pytest.mark.parametrize("host", ["m1", pytest.param("m2", marks=pytest.mark.release)])
+def test_a_project_frees_only_its_own_old_images_in_the_engine(cluster, host, capsys):
+    check_that_old_images_are_freed(cluster, host, capsys)
+
+
+@pytest.mark.release
+def test_a_project_frees_its_old_images_in_podman(cluster, capsys):
+    cluster.swarm("m1", "node", "promote", "w1")
+    eventually(lambda: cluster.attempt("w1", "image", "ls").returncode, 0)
+    check_that_old_images_are_freed(cluster, "w1", capsys)
+    cluster.swarm("m1", "node", "demote", "w1")
+    eventually(lambda: cluster.attempt("w1", "image", "ls").returncode, 1)
 
 
 @pytest.mark.release

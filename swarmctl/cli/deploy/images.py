@@ -17,6 +17,7 @@ from swarm.images.inspection import inspect_image
 from swarm.images.reference import Reference, is_swarm_image, match, parse
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.compose import Compose
+from swarmctl.cli.deploy.old_images import free_replaced_images, tag_built_image
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.images import push_with_progress
 from swarmctl.cli.services.registry import registry_auth
@@ -79,7 +80,11 @@ class Images:
                 keys.append(key)
         self._built = set(map(self.project.image_of, keys))
         if keys:
-            compose.build(keys, pull=self.pull)
+            earlier = {image["Id"] for image in map(self._inspect, self._built) if image}
+            try:
+                compose.build(keys, pull=self.pull)
+            finally:
+                free_replaced_images(self.api, self.client, earlier)
         for image in map(self.project.image_of, keys):
             if self._inspect(image) is None:
                 raise NotFoundError(
@@ -308,11 +313,23 @@ class Images:
         image = self.project.image_of(key)
         platform = self.project.services[key].get("platform", "")
         if (image, platform) not in self._pushed:
-            if self._inspect(image) is None:
+            local = self._inspect(image)
+            if local is None:
                 return None
-            push = reference_of if self.dry_run else push_with_progress
-            self._pushed[image, platform] = push(self.client, image, platform=platform)
+            self._pushed[image, platform] = self._store(image, local["Id"], platform)
         return PinnedImage(self._pushed[image, platform])
+
+    def _store(self, image: str, image_id: str, platform: str) -> str:
+        if self.dry_run:
+            return reference_of(self.client, image, platform=platform)
+        reference = push_with_progress(
+            self.client, image, platform=platform, project=self.project.name
+        )
+        is_built = image in map(self.project.image_of, self._buildable())
+        # Another build may have taken the name during the push.
+        if is_built and (self._inspect(image) or {}).get("Id") == image_id:
+            tag_built_image(self.api, image_id, parse(reference))
+        return reference
 
     def _volumes_of(self, service: StackService, compose: Compose) -> set[str]:
         name = self.project.image_of(service.key)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -26,7 +27,9 @@ LOG_SECONDS: Final = 5.0
 MIN_ID_PREFIX: Final = 4
 """Length of the shortest accepted ID prefix. A name such as ``db`` must not match an ID."""
 
-_COLUMNS: Final = columns("Name", "ID", "Architecture", "Size", "Pushed", "Copies", "Services")
+_COLUMNS: Final = columns(
+    "Name", "ID", "Architecture", "Size", "Pushed", "Copies", "Services", "Projects"
+)
 
 
 @click.group(cls=Group)
@@ -49,16 +52,23 @@ def push(client: Client, source: str, name: str, platform: str, quiet: bool) -> 
 
 
 def push_with_progress(
-    client: Client, source: str, *, name: str = "", platform: str = "", quiet: bool = False
+    client: Client,
+    source: str,
+    *,
+    name: str = "",
+    platform: str = "",
+    project: str = "",
+    quiet: bool = False,
 ) -> str:
     """Push an image and return its reference. Progress and warnings go to standard error."""
     from swarmctl.images import push_image  # loads gRPC
 
+    send = partial(push_image, client, source, name=name, platform=platform, project=project)
     if quiet:
-        pushed = push_image(client, source, name=name, platform=platform)
+        pushed = send()
     else:
         with _TransferLine() as line:
-            pushed = push_image(client, source, name=name, platform=platform, progress=line.show)
+            pushed = send(progress=line.show)
     for warning in pushed.warnings:
         print_warning(warning)
     return pushed.reference
@@ -106,6 +116,7 @@ def ls(client: Client, options: ListOptions) -> None:
                 "Copies": f"{count} ({managers or 'missing'})",
                 "Managers": managers,
                 "Services": ", ".join(item.services),
+                "Projects": ", ".join(item.projects),
             }
         )
     options.print(rows, _COLUMNS, key="Reference")
@@ -126,7 +137,9 @@ def rm(client: Client, names: tuple[str, ...]) -> int:
         print_warning(warning)
 
     def remove(name: str) -> None:
-        client.images.RemoveImage(ImageRequest(reference=str(resolve(name, references))))
+        request = ImageRequest(reference=str(resolve(name, references)))
+        for project in client.images.RemoveImage(request).projects:
+            print_warning(f"project {project} can no longer return to the releases that use {name}")
 
     return for_each(names, remove)
 

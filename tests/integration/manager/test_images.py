@@ -20,10 +20,12 @@ from support.waiting import until
 
 from agent.member.manager_client import ManagerClient
 from manager.clock import Clock
+from manager.releases import history
 from manager.replication import RemovedError
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, types_pb2
 from swarm.api.overswarm.v1 import images_pb2 as pb
+from swarm.api.overswarm.v1 import releases_pb2
 from swarm.api.overswarm.v1.images_pb2_grpc import ImagesStub, ImageTransferStub
 from swarm.errors import HostError, NotFoundError, PreconditionError
 from swarm.images import blobs
@@ -31,6 +33,7 @@ from swarm.images.blobs import BlobDirectory
 from swarm.images.download import Download
 from swarm.images.reference import DISCARD_LABEL, RETENTION_SECONDS, parse
 from swarm.model import NodeRole, Task, TaskState, TaskStatus
+from swarm.settings.policy import STACK_LABEL
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.health.images import judge_images
 
@@ -92,16 +95,41 @@ async def await_copies(swarm, expected):
             await asyncio.sleep(0.05)
 
 
-async def use(swarm, reference):
+async def use(swarm, reference, **labels):
     """Create or update the service ``web``."""
     task = {"container": {"image": reference}}
-    spec = {"annotations": {"name": "web"}, "task": task, "replicated": {}}
+    spec = {"annotations": {"name": "web", "labels": labels}, "task": task, "replicated": {}}
     if service := swarm.view.services.find("web"):
         request = control_pb2.UpdateServiceRequest(service_id=service.id, spec=spec)
         request.service_version.index = service.meta.version.index
         await swarm.control.UpdateService(request)
     else:
         await swarm.control.CreateService(control_pb2.CreateServiceRequest(spec=spec))
+
+
+async def lock(swarm, project):
+    request = releases_pb2.LockProjectRequest(project=project, token="t", holder="a test")
+    await swarm.manager.store.transact(lambda tx: history.lock_project(tx, request))
+
+
+async def release(swarm, version, outcome=releases_pb2.RELEASE_OUTCOME_SUCCEEDED):
+    """Deploy an image as the project ``shop``, and return its reference."""
+    await lock(swarm, "shop")
+    reference = (await push(swarm, version, project="shop")).reference
+    content = {"services": [{"spec": {"task": {"container": {"image": reference}}}}]}
+    begin = releases_pb2.BeginReleaseRequest(project="shop", token="t", content=content)
+    await swarm.manager.store.transact(lambda tx: history.begin_release(tx, begin))
+    await use(swarm, reference, **{STACK_LABEL: "shop"})
+    end = releases_pb2.EndReleaseRequest(project="shop", token="t", outcome=outcome)
+    await swarm.manager.store.transact(lambda tx: history.end_release(tx, end))
+    return reference
+
+
+async def free(swarm, project="shop"):
+    """Free a project's old images, and return those that engines should keep."""
+    return set(
+        (await ImagesStub(swarm.local).FreeImages(pb.FreeImagesRequest(project=project))).kept
+    )
 
 
 async def worker_with_task(swarm, reference):
@@ -142,6 +170,7 @@ async def test_a_worker_reads_only_the_images_of_its_tasks(swarm, code_of):
         ImagesStub(channel).PushImage(pb.PushImageRequest(image="web")).read(),
         ImagesStub(channel).ListImages(pb.ListImagesRequest()),
         ImagesStub(channel).RemoveImage(pb.ImageRequest(reference=other)),
+        ImagesStub(channel).FreeImages(pb.FreeImagesRequest(project="shop")),
     ):
         assert (await code_of(call))[0] == "PERMISSION_DENIED"
     foreign_blob = stub.ReadBlob(pb.ReadBlobRequest(reference=own, digest=digest))
@@ -194,6 +223,90 @@ async def test_an_image_that_no_manager_has_is_reported(swarm):
     await await_copies(swarm, {reference: 0})
     with pytest.raises(NotFoundError, match="swarm image push"):
         await download_for(worker, reference, swarm).fetch_config()
+
+
+async def test_a_project_keeps_the_images_of_three_good_releases_and_the_latest(swarm):
+    good = [await release(swarm, version) for version in "1234"]
+    await push(swarm, "interrupted", project="shop")
+    failed = [
+        await release(swarm, version, releases_pb2.RELEASE_OUTCOME_FAILED) for version in "567"
+    ]
+    kept = {*good[1:], *failed[1:]}  # the last but one is the service's previous spec
+    assert await free(swarm) == kept
+    await await_copies(swarm, dict.fromkeys(kept, 1))
+    assert len(files(swarm)) == 1 + 2 * len(kept)
+
+
+async def test_a_project_frees_no_image_that_others_have_pushed_and_may_need(swarm):
+    kept = set()
+    for number, projects in enumerate([[""], ["", "shop"], ["shop", ""], ["blog"]]):
+        for project in projects:
+            kept.add((await push(swarm, str(number), project=project)).reference)
+    await lock(swarm, "wiki")
+    await push(swarm, "shared", project="wiki")
+    shared = (await push(swarm, "shared", project="shop")).reference
+    assert await free(swarm) == kept | {shared}
+    await swarm.manager.store.transact(lambda tx: history.unlock_project(tx, "wiki", "t"))
+    assert await free(swarm) == kept
+    await push(swarm, "shared", project="shop")
+    assert await free(swarm) == kept
+
+
+async def test_a_user_may_remove_an_image_that_only_a_release_keeps(swarm):
+    first, *later = [await release(swarm, version) for version in "123"]
+    stub = ImagesStub(swarm.local)
+    listing = {
+        item.reference: item for item in (await stub.ListImages(pb.ListImagesRequest())).images
+    }
+    assert (listing[first].services, listing[first].projects) == ([], ["shop"])
+    assert (await stub.RemoveImage(pb.ImageRequest(reference=first))).projects == ["shop"]
+    await await_copies(swarm, dict.fromkeys(later, 1))
+    assert await free(swarm) == set(later)
+
+
+@pytest.mark.long
+async def test_the_images_of_releases_do_not_expire_and_stay_on_nodes_if_lost(stopped_swarm):
+    swarm = stopped_swarm
+    offset = 0
+    swarm.clock = Clock(wall=lambda: time.time_ns() + offset)
+    await swarm.start()
+    references = [await release(swarm, version) for version in "1234"]
+    offset = (RETENTION_SECONDS + 1) * 10**9
+    await await_copies(swarm, dict.fromkeys(references[1:], 1))
+    await swarm.stop()
+    shutil.rmtree(swarm.state_dir / "images")
+    await swarm.start()
+    await await_copies(swarm, dict.fromkeys(references[2:], 0))
+    tags = pb.ImageTags(tags=[parse(reference).local_tag for reference in references])
+    assert (await ImageTransferStub(swarm.local).FindObsolete(tags)).tags == tags.tags[:1]
+
+
+@pytest.mark.long
+async def test_every_manager_knows_who_has_pushed_an_image(group):
+    first = await group.found()
+    second = await group.add()
+    await push(first, "1", project="shop")
+    await push(first, "2", project="shop")
+    by_hand = (await push(first, "2")).reference
+    assert await free(second) == {by_hand}
+    assert len(files(first)) == 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_space", [True, False])
+async def test_a_demotion_copies_the_images_of_releases_if_it_can(group, monkeypatch, has_space):
+    monkeypatch.setattr("manager.images.replicator.SYNC_SECONDS", (3600, 3600))
+    first = await group.found()
+    reference = await release(first, "1")
+    for image in ("nginx:1", "nginx:2"):
+        await use(first, image, **{STACK_LABEL: "shop"})
+    second = await group.add()
+    node = node_of(first, first)
+    if not has_space:
+        monkeypatch.setattr(BlobDirectory, "require_space", refuse_space)
+    await demote(first, node)
+    await await_demotion(second, node, first)
+    assert (parse(reference).digest in files(second)) == has_space
 
 
 @pytest.mark.long
