@@ -56,6 +56,8 @@ class Feature(StrEnum):
     LOW_VNIS = "low-vnis"
     """Support, as a manager, for storing networks with VNIs below 4096."""
     INTERFACE_NAMES = "interface-names"
+    FALLBACK = "fallback"
+    """Support for reaching starting tasks while their service has no healthy one."""
     RELEASES = "releases"
     """Support, as a manager, for keeping the releases of projects."""
 

@@ -308,7 +308,8 @@ class Update:
 
         A single new task would find no working peer, and there is no serving task to protect.
         """
-        if not addressing.parse_lenient(self._service.spec.annotations.labels).early:
+        labels = self._service.spec.annotations.labels
+        if not (addressing.parse_lenient(labels).early or addressing.has_fallback(labels)):
             return False
         return not any(slot.is_running for slot in slots)
 

@@ -9,7 +9,7 @@ from swarm.api.docker.swarmkit.specs_pb2 import HealthConfig, ServiceSpec
 from swarm.docker.convert import Json
 from swarm.features import FEATURES_LABEL, Feature
 from swarm.model import Node
-from swarm.settings.addressing import DISCOVERY, FALLBACK
+from swarm.settings.addressing import DISCOVERY, FALLBACK, has_fallback
 from swarm.settings.compose import HEALTH, HealthMode, container_names, health_mode
 from swarmctl.deploy.model import ClusterState, StackService
 from swarmctl.deploy.specs import is_job, labels_of, may_run_on
@@ -70,8 +70,12 @@ def describe_health(service: StackService, cluster: ClusterState, *, image_has_c
     if has_check and not is_job(spec):
         when = "if it fails after that" if is_patient else "if it fails, even at the start"
         service.notes.append(f"gets traffic once its health check passes, and is replaced {when}")
+        if has_fallback(labels_of(spec)):
+            service.notes.append(_describe_fallback(cluster))
     older = {
-        node.id for node in cluster.nodes.values() if _is_older(node) and may_run_on(spec, node)
+        node.id
+        for node in cluster.nodes.values()
+        if _lacks(node, Feature.COMPOSE) and may_run_on(spec, node)
     }
     if service.data_nodes:
         older &= service.data_nodes
@@ -83,8 +87,13 @@ def describe_health(service: StackService, cluster: ClusterState, *, image_has_c
         service.notes.append(f"{' and '.join(differences)} {where}")
 
 
-def _is_older(node: Node) -> bool:
+def _describe_fallback(cluster: ClusterState) -> str:
+    note = "until a task is healthy, other containers reach the starting ones"
+    if older := {node.id for node in cluster.nodes.values() if _lacks(node, Feature.FALLBACK)}:
+        note += f", but not on or from {cluster.hostnames(older)} (Docker or an older release)"
+    return note
+
+
+def _lacks(node: Node, feature: Feature) -> bool:
     engine = node.description.engine if node.description else None
-    return engine is not None and Feature.COMPOSE not in engine.labels.get(
-        FEATURES_LABEL, ""
-    ).split(",")
+    return engine is not None and feature not in engine.labels.get(FEATURES_LABEL, "").split(",")

@@ -14,7 +14,7 @@ from swarm.docker.convert import from_json
 from swarm.errors import DeadlineError, PreconditionError, StaleError, SwarmError, UnavailableError
 from swarm.process.daemon_socket import DaemonUnreachableError
 from swarmctl.cli.api import Api, path
-from swarmctl.cli.deploy.failure import describe_task
+from swarmctl.cli.deploy.failure import describe_task, describe_unreachable
 from swarmctl.cli.deploy.order import Order
 from swarmctl.cli.deploy.submit import Submitter
 from swarmctl.cli.deploy.watch import Watch
@@ -115,6 +115,7 @@ class Rollout:
         if watch is not None and watch.suspect is not None:
             hostname = self.submitter.cluster.hostname(watch.suspect.node_id)
             lines += describe_task(self.api, watch.suspect, hostname)
+        lines += describe_unreachable(self.api, self.steps, self.submitter.cluster)
         changing = [step.service.name for step in self.steps if step.action is not Action.KEEP]
         others = [other for other in changing if other != name]
         if submitted := [other for other in others if other in watches]:

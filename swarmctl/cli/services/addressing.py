@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from swarm.settings import addressing, allowlists
-from swarm.settings.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP
+from swarm.settings.addressing import ADDRESS, DISCOVERY, FALLBACK, PUBLISH, SRV, VIP
 from swarmctl.cli.parsing.options import option, repeatable
 from swarmctl.cli.parsing.ports import Port, matches_target, service_ports
 from swarmctl.cli.port_labels import number_and_protocol, published_on
@@ -72,6 +72,8 @@ def apply_addressing(spec: Json, flags: Mapping[str, Any], suffix: str) -> None:
         changes[VIP] = ",".join(flags["--vip"])
     if flags["--discovery"]:
         changes[DISCOVERY] = "early" if flags["--discovery"] == "early" else ""
+    if flags["--discovery"] == "healthy":
+        changes[FALLBACK] = ""
     for key, value in changes.items():
         if value:  # the managers would only warn about an invalid label
             addressing.check_setting(key, value)

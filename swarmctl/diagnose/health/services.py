@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
-from swarm.compat_messages import reason_of, split_warnings
+from swarm.compat_messages import split_warnings
 from swarm.contract import (
     PAUSED_LABEL,
     SCHEDULER_LABEL,
@@ -15,13 +15,13 @@ from swarm.contract import (
     TIMEOUT_LABEL,
 )
 from swarm.features import FEATURES_LABEL, Feature
-from swarm.model import JobStatus, Service, Task, TaskReason, TaskState, UpdateState
+from swarm.model import JobStatus, Service, TaskState, UpdateState
 from swarm.reports.homes import status_of
 from swarm.reports.job_health import failure_of, is_scheduled, last_success
 from swarm.reports.restore import replace_command
 from swarm.reports.rollout import OBSTACLES, RolloutPhase, RolloutReport, SlotPhase, WaitCause
 from swarm.reports.writers import two_writers
-from swarm.settings.addressing import DISCOVERY
+from swarm.settings.addressing import FALLBACK, has_fallback
 from swarm.settings.allowlists import effective_key
 from swarm.settings.local_data import risk_of
 from swarm.settings.pins import pin_of
@@ -29,13 +29,11 @@ from swarm.settings.policy import STACK_LABEL
 from swarm.util.durations import SECOND
 from swarmctl.diagnose.check import Check, note, quoted_command, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.discovery import advise_fallback, misses_health_check
 from swarmctl.text import listed
 
 MAX_DELAY: Final = 120 * SECOND
 """Delay in nanoseconds after which a scheduled run that has not started is overdue."""
-
-SLOW_START: Final = 30 * SECOND
-"""Time in nanoseconds after which a starting task may be waiting for its peers."""
 
 _WORTH_NAMING: Final = OBSTACLES | {WaitCause.RESTART_DELAY, WaitCause.EXTERNAL_SCHEDULER}
 
@@ -81,7 +79,7 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
                 f" and may still be running on {listed(hosts)}"
             )
         yield _judge_missing(facts, service, text)
-        if not running and wanted > 1:
+        if not running:
             yield from _judge_discovery(facts, service)
     report = facts.rollouts.get(service.id)
     if report is not None and report.phase is RolloutPhase.UPDATING:
@@ -170,29 +168,20 @@ def _judge_waiting_update(report: RolloutReport) -> Iterator[Check]:
 
 
 def _judge_discovery(facts: ClusterFacts, service: Service) -> Iterator[Check]:
-    """Suggest early discovery if all replicas may be waiting for each other to become healthy."""
+    """Name the label that helps if a service without running tasks must be reached to start."""
     spec = service.spec
     name = spec.annotations.name
-    if DISCOVERY in spec.annotations.labels or not (spec.task.networks or spec.networks):
+    labels = spec.annotations.labels
+    if has_fallback(labels) or not (spec.task.networks or spec.networks):
         return
-    if not any(_misses_health_check(task, facts.now) for task in facts.tasks_of(service)):
-        return
-    fix = f"run 'swarm service update --discovery early {name}'"
-    if STACK_LABEL in spec.annotations.labels:
-        fix = f"add {DISCOVERY}=early to deploy.labels in the stack file, and deploy it again"
-    yield warning(
-        "services",
-        f"no task of {name} is healthy, and without {DISCOVERY}=early none is in DNS until it is",
-        f"if its replicas must find each other first, {fix}",
-        "late-discovery",
-    )
-
-
-def _misses_health_check(task: Task, now: int) -> bool:
-    status = task.status
-    if status.state is TaskState.STARTING:
-        return status.healthy_at is None and now - (status.timestamp or now) > SLOW_START
-    return reason_of(status) is TaskReason.UNHEALTHY
+    if any(misses_health_check(task.status, facts.now) for task in facts.tasks_of(service)):
+        advice = advise_fallback(name, labels, facts.nodes.values())
+        yield warning(
+            "services",
+            f"no task of {name} is healthy, and without {FALLBACK} its name leads to none",
+            f"if its peers must reach it first, {advice}",
+            "late-discovery",
+        )
 
 
 def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:

@@ -19,12 +19,16 @@ from agent.balancer.backends import (
     OTHERS,
     PREFERRED,
     SILENT,
+    UNREACHABLE,
     Backend,
     BackendTable,
     Slots,
     Target,
+    backend_of_record,
     sticky_slots,
 )
+from agent.dataplane import PathState
+from agent.gossip.records import EndpointRecord
 from swarm.util.ip import IPAddress
 
 VIPS = [ipaddress.ip_address(f"10.0.1.{200 + i}") for i in range(3)]
@@ -281,3 +285,40 @@ def test_a_sticky_service_without_serving_backends_has_no_slots() -> None:
     table = BackendTable()
     table.put("a", Backend(frontend=VIPS[0], target=IPS[0], sticky=True, serving=False), 0.0)
     assert table.slots(VIPS[0]) == Slots()
+
+
+def starting(ip: int, **state) -> Backend:
+    record = EndpointRecord(
+        name="t", endpoint_ip=str(IPS[ip]), service_disabled=True, fallback=True
+    )
+    return backend_of_record(record, VIPS[0], IPS[ip], local=False, **state)
+
+
+@pytest.mark.parametrize("tier", [PREFERRED, OTHERS, SILENT, UNREACHABLE])
+def test_starting_backends_are_used_only_while_none_is_healthy(tier: int) -> None:
+    table = BackendTable()
+    table.put("new", starting(1), 0)
+    assert picks(table) == (IPS[1],)
+    table.put("old", backend(tier=tier), 0)
+    assert picks(table) == (IPS[0],)
+    assert not table.avoided(VIPS[0])
+    table.put("old", backend(tier=tier, serving=False), 0)
+    assert picks(table) == (IPS[1],)
+
+
+def test_a_starting_backend_keeps_its_connections() -> None:
+    table = BackendTable()
+    table.put("a", starting(0), 0)
+    table.put("b", starting(1), 0)
+    table.put("a", backend(), 0)
+    assert picks(table) == (IPS[0],)
+    assert not table.removed
+
+
+def test_an_unreachable_starting_backend_is_avoided() -> None:
+    table = BackendTable()
+    lost = starting(0, path_state=PathState.LOST)
+    table.put("a", lost, 0)
+    table.put("b", starting(1), 0)
+    assert picks(table) == (IPS[1],)
+    assert table.avoided(VIPS[0]) == [lost]

@@ -327,6 +327,12 @@ def test_fixed_addresses_and_names_become_labels(run):
     assert labels(changed) == {"address.2": "10.0.1.22", "srv.dns/udp": "53"}
 
 
+def test_only_discovery_after_health_ends_the_fallback(run):
+    spec = stored(run("create --label overswarm.discovery.fallback=true true"))
+    assert "discovery.fallback" in labels(run("update --discovery early db", spec))
+    assert not labels(run("update --discovery healthy db", spec))
+
+
 def test_devices_and_privileges_are_labels(run):
     spec = run("create --image vpn --device /dev/net/tun --device /dev/a:/dev/x:r --privileged")
     assert spec["Labels"] == {

@@ -6,7 +6,10 @@ import pytest
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.api.docker.swarmkit.objects_pb2 import Task
+from swarm.features import FEATURES_LABEL, SUPPORTED
+from swarm.model import EngineDescription
 from swarm.reports.rollout import SlotPhase, SlotReport
+from swarm.settings.addressing import DISCOVERY, FALLBACK
 from swarm.settings.compose import CONTAINER_NAME, HEALTH, MAY_FINISH
 from swarmctl.deploy.model import Project
 from swarmctl.deploy.plan import describe, plan
@@ -126,3 +129,50 @@ def test_the_plan_mentions_the_check_of_an_image(cluster):
     assert "health check" in deploy(cluster, {"web"})[2]
     assert "health check" not in deploy(cluster)[2]
     assert "health check" not in deploy(cluster, {"web"}, healthcheck={"disable": True})[2]
+
+
+def fallback_of(cluster, labels=()):
+    stack, spec, _ = deploy(cluster, deploy={"labels": dict(labels)})
+    assert FALLBACK not in stack.services["shop_migrate"].spec.annotations.labels
+    return stack, spec.annotations.labels.get(FALLBACK)
+
+
+@pytest.mark.parametrize(
+    ("labels", "value"),
+    [
+        ({}, "true"),
+        ({DISCOVERY: "early"}, "true"),
+        ({DISCOVERY: "healthy"}, "false"),
+        ({FALLBACK: "no"}, "no"),
+    ],
+)
+def test_new_services_have_the_fallback_unless_their_file_says_otherwise(
+    cluster, deployed, labels, value
+):
+    stack, actual = fallback_of(cluster, labels)
+    assert actual == value
+    assert "keep service shop_web" in deploy(deployed(stack), deploy={"labels": labels})[2]
+    assert fallback_of(deployed(stack))[1] == "true"
+
+
+def test_an_existing_service_gets_the_fallback_only_on_request(cluster, deployed):
+    state = deployed(deploy(cluster)[0])
+    del state.services["shop_web"].spec.annotations.labels[FALLBACK]
+    assert "keep service shop_web" in deploy(state)[2]
+    assert fallback_of(state, {"other": "change"})[1] is None
+    text = deploy(state, deploy={"labels": {FALLBACK: "true"}})[2]
+    assert text.startswith("keep job shop_migrate update service shop_web")
+
+
+def test_the_plan_says_where_starting_tasks_can_be_reached(cluster):
+    for node in cluster.nodes.values():
+        engine = EngineDescription(labels={FEATURES_LABEL: SUPPORTED})
+        description = replace(node.description, engine=engine)
+        cluster.nodes[node.id] = replace(node, description=description)
+    text = deploy(cluster, ["web"])[2]
+    assert "reach the starting ones" in text
+    assert "not on or from" not in text
+    older = replace(description, engine=EngineDescription())
+    cluster.nodes[node.id] = replace(node, description=older)
+    assert f"but not on or from {older.hostname} (" in deploy(cluster, ["web"])[2]
+    assert "starting ones" not in deploy(cluster, ["web"], deploy={"labels": {FALLBACK: "no"}})[2]

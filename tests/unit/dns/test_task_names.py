@@ -36,19 +36,20 @@ def table():
     return made
 
 
-def add(table, slot, number, **changes):
+def add(table, slot, number, *, reach=None, **changes):
     attachment = Attachment(
         **dict.fromkeys(("attachment_id", "network_id", "target", "netns", "interface", "mac"), ""),
         endpoint_id=f"e{number}",
         container_id=f"c{number}",
         container_name=f"shop_db.{slot or 'node'}.t{number}",
         addresses=(f"10.0.0.{number}/24", f"fd00::{number}/64"),
+        aliases=("host",),
         service=replace(SERVICE, slot=slot, **changes),
     )
     for key, sent in endpoint_records(attachment).items():
         record = decode_endpoint_untrusted(sent.encode())
         vip = ip_address(record.virtual_ip) if record.virtual_ip else None
-        table.put("n", key, name_record(record, vip))
+        table.put("n", key, name_record(record, vip, **reach or {}))
 
 
 def ask(table, name, kind="A", limit=4096):
@@ -93,6 +94,48 @@ def test_early_tasks_have_names_but_do_not_serve(table, vips):
     assert values(table, "db.2") == ["10.0.0.12"]
     assert len(values(table, "db", "SRV")) == 2
     assert values(table, "db") == list(vips or ["10.0.0.11"])
+
+
+FALLBACK = {"stage": Stage.STARTING, "fallback": True}
+SHARED = ("db", "shop_db", "db.blue", "tasks.db", "host", "db.1")
+ABSENT = [{"silent": True}, {"unreachable": True}]
+
+
+@pytest.mark.parametrize("name", SHARED)
+@pytest.mark.parametrize("reach", [{}, *ABSENT])
+def test_a_name_leads_to_a_starting_task_only_while_no_healthy_one_has_it(table, name, reach):
+    add(table, 1, 21, **FALLBACK)
+    assert values(table, name) == ["10.0.0.21"]
+    assert values(table, name, "AAAA") == ["fd00::21"]
+    add(table, 1, 11, reach=reach)
+    assert values(table, name) == ["10.0.0.11"]
+
+
+@pytest.mark.parametrize("name", ["db", "tasks.db", "host"])
+@pytest.mark.parametrize("reach", ABSENT)
+def test_starting_tasks_that_can_be_reached_precede_others(table, name, reach):
+    add(table, 1, 11, stage=Stage.DRAINING, fallback=True)
+    add(table, 2, 12, reach=reach, **FALLBACK)
+    assert values(table, name) == ["10.0.0.12"]
+    add(table, 3, 13, **FALLBACK)
+    add(table, 4, 14, **FALLBACK)
+    assert values(table, name) == ["10.0.0.13", "10.0.0.14"]
+
+
+def test_a_starting_task_keeps_the_names_that_only_it_has(table):
+    add(table, 2, 12, virtual_ips=("10.0.0.99",), **FALLBACK)
+    assert values(table, "db") == ["10.0.0.99"]
+    add(table, 1, 11, virtual_ips=("10.0.0.99",))
+    assert values(table, "db.2") == values(table, "shop_db.2.t12") == ["10.0.0.12"]
+    assert table.reverse(("n",), ip_address("10.0.0.12")) == "shop_db.2.t12.blue"
+
+
+def test_the_fallback_combines_with_early_discovery(table):
+    add(table, 2, 12, early=True, **FALLBACK)
+    assert values(table, "db") == ["10.0.0.12"]
+    add(table, 1, 11)
+    assert values(table, "db") == ["10.0.0.11"]
+    assert values(table, "tasks.db") == ["10.0.0.11", "10.0.0.12"]
 
 
 def test_with_start_first_the_serving_task_keeps_the_name(table):

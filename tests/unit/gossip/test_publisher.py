@@ -56,16 +56,29 @@ def test_changed_value_is_a_delete_and_a_create(db: Peer) -> None:
     assert db.take_changes() == [(ChangeKind.CREATE, "k", b"a"), (ChangeKind.UPDATE, "k", b"b")]
 
 
+CONCEALED = {"service_disabled": True, "fallback": True}
+
+
 @pytest.mark.parametrize(
     ("before", "after", "expected"),
     [
         ({"portless": "09af"}, {}, [TableAction.CREATE]),
         ({}, {"portless": "09af"}, [TableAction.CREATE]),
+        (CONCEALED, {}, [TableAction.CREATE]),
+        (CONCEALED, CONCEALED | {"aliases": ("w",)}, [TableAction.CREATE]),
+        (CONCEALED, {"service_disabled": True}, [TableAction.DELETE, TableAction.UPDATE]),
         ({"portless": "09af"}, {"aliases": ("w",)}, [TableAction.DELETE, TableAction.CREATE]),
     ],
-    ids=["it listens late", "it never listens", "another change too"],
+    ids=[
+        "it listens late",
+        "it never listens",
+        "a fallback serves",
+        "a fallback changes",
+        "a fallback drains",
+        "another change too",
+    ],
 )
-def test_a_change_of_portless_alone_is_no_delete(db: Peer, before, after, expected) -> None:
+def test_a_delete_is_sent_only_if_engines_need_it(db: Peer, before, after, expected) -> None:
     """After a delete, engines remove the backend, which ends its connections."""
     db.put("k", EndpointRecord(name="c", endpoint_ip="10.1.0.2", **before).encode())
     db.take_local_events()

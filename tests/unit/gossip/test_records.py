@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -17,6 +18,7 @@ from agent.gossip.records import (
     decode_peer_untrusted,
     is_draining,
 )
+from swarm.api.networkdb import endpoint_pb2
 from swarm.errors import WireError
 from swarm.model import PortConfig, PortProtocol
 
@@ -128,3 +130,12 @@ def test_ranges_are_merged_only_where_older_nodes_would_reject_the_record():
 def test_an_excessive_range_is_rejected(first, count):
     with pytest.raises(WireError, match="port"):
         decode_endpoint_untrusted(_with_range(first, count).encode())
+
+
+def test_older_nodes_and_engines_take_a_fallback_for_a_plain_container() -> None:
+    record = replace(FULL, fallback=True)
+    assert decode_endpoint_untrusted(record.encode()) == record
+    plain = EndpointRecord(name=FULL.name, endpoint_ip=FULL.endpoint_ip)
+    message = endpoint_pb2.EndpointRecord.FromString(record.encode())
+    message.ClearField("concealed")
+    assert message.SerializeToString() == plain.encode()

@@ -210,6 +210,23 @@ async def test_gossip_waits_a_while_for_the_health_of_tasks(world, seconds, is_a
         assert is_backend(restarted) is is_announced
 
 
+@pytest.mark.parametrize("stage", [Stage.STARTING, Stage.SERVING])
+async def test_a_fallback_outlasts_a_restart_although_its_check_fails(world, stage):
+    async def unhealthy(container_ids):
+        return set(container_ids)
+
+    async with world.start() as networks:
+        await serving(networks)
+        networks.backends.set_stage(CONTAINER, stage)
+        networks.backends.set_fallback(CONTAINER, fallback=True)
+        networks.store.amend(networks.attachments()[0], owner=NetnsOwner.DOCKER)
+    restarted = world.restarted()
+    restarted.engine = SimpleNamespace(can_run=True, unhealthy=unhealthy)
+    assign(restarted)
+    async with gossiping(restarted):
+        assert published(restarted).fallback is (stage is Stage.STARTING)
+
+
 async def test_a_task_that_still_runs_is_announced_without_a_manager(restarted):
     async with gossiping(restarted):
         assert is_backend(restarted)

@@ -28,10 +28,12 @@ from agent.gossip.records import (
     EndpointRecord,
 )
 from agent.networks import Stage
+from agent.networks.attachment import names_of_task
 from swarm.errors import (
     HostError,
 )
-from swarm.model import NetworkAttachment
+from swarm.model import Annotations, NetworkAttachment, Task
+from swarm.settings.addressing import FALLBACK
 
 
 async def test_without_a_dns_server_a_service_endpoint_is_removed(world: SampleNode) -> None:
@@ -250,3 +252,25 @@ async def test_a_task_stays_portless_after_a_restart(world: SampleNode) -> None:
         assert published(world).portless == "aaaa"
         networks.backends.set_portless(CONTAINER, "")
         assert not published(world).portless
+
+
+async def test_a_starting_task_is_a_backend_while_it_is_a_fallback(world: SampleNode) -> None:
+    async with world.start() as networks:
+        await service_endpoint(networks)
+        networks.backends.set_fallback(CONTAINER, fallback=True)
+        assert world.balancer.has_backends(network(1).id, VIP)
+        assert world.names.lookup([network(1).id], "tasks.web", "A")
+        networks.backends.set_fallback(CONTAINER, fallback=False)
+        assert not world.balancer.has_backends(network(1).id, VIP)
+        assert published(world) is None
+
+
+async def test_the_routing_mesh_has_no_fallback(world: SampleNode) -> None:
+    (ingress,) = ingress_node().attachments
+    assigned = replace(ingress, addresses=("10.0.1.7/24",))
+    labelled = Annotations(name="web", labels={FALLBACK: "true"})
+    assert not names_of_task(Task(service_annotations=labelled), assigned).fallback
+    async with world.start() as networks:
+        await networks.connector.attach_task(service_request(), "t1", assigned)
+        networks.backends.set_fallback(CONTAINER, fallback=True)
+        assert published(world) is None

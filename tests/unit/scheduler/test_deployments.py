@@ -13,7 +13,7 @@ from manager.cluster.runtime_spec import files_of
 from manager.cluster.services import roll_back_service
 from swarm.contract import SCHEDULE_LABEL
 from swarm.model import RollbackTarget, TaskState
-from swarm.settings.addressing import DISCOVERY
+from swarm.settings.addressing import DISCOVERY, FALLBACK
 from swarm.settings.policy import STACK_LABEL
 
 
@@ -175,7 +175,13 @@ def test_another_users_change_is_a_conflict(world, mode, change):
 
 @pytest.mark.parametrize(
     ("discovery", "was_healthy", "replaced"),
-    [("early", False, 3), ("early", True, 1), ("healthy", False, 1)],
+    [
+        ({DISCOVERY: "early"}, False, 3),
+        ({DISCOVERY: "early"}, True, 1),
+        ({DISCOVERY: "healthy"}, False, 1),
+        ({FALLBACK: "true"}, False, 3),
+        ({FALLBACK: "true"}, True, 1),
+    ],
 )
 def test_replicas_that_wait_for_each_other_are_replaced_together(
     world, discovery, was_healthy, replaced
@@ -183,7 +189,7 @@ def test_replicas_that_wait_for_each_other_are_replaced_together(
     world.create(world.spec("web", replicas=3, behaviour="slow"))
     state = TaskState.RUNNING if was_healthy else TaskState.ASSIGNED
     seconds_until(world, lambda: sum(task.status.state >= state for task in tasks(world)) == 3)
-    spec = in_stack(world.spec("web", replicas=3, behaviour="slow"), {DISCOVERY: discovery})
+    spec = in_stack(world.spec("web", replicas=3, behaviour="slow"), discovery)
     world.update("web", lambda _: spec)
     world.run(0.2)
     assert sum(task.spec == spec.task for task in tasks(world)) == replaced
