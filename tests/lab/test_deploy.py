@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support.docker.buildx import install_buildx
 from support.docker.docker_clients import docker_lab
-from support.lab.releases import PROJECT, stop
+from support.lab.releases import stop
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
@@ -92,15 +92,6 @@ volumes:
   state: {}
   run: {driver_opts: {type: tmpfs, device: tmpfs, o: "size=${RELEASE}m"}}
 """
-BUILDX = """#!/bin/sh
-# conda-forge's build reports the version 0.0.0, which Compose refuses.
-if [ "$1" = docker-cli-plugin-metadata ]; then
-    version=$(ls {programs}/../conda-meta | cut -d- -f3)
-    {programs}/docker-buildx "$1" | sed "s/0.0.0+unknown/$version/"
-else
-    exec {programs}/docker-buildx "$@"
-fi
-"""
 
 
 @pytest.fixture(scope="module")
@@ -113,13 +104,7 @@ def hosts():
 @pytest.fixture
 def _buildx(tmp_path_factory, monkeypatch):
     """Install Buildx, as the README prescribes. Other tests use the engine's classic builder."""
-    fetch = ["bash", PROJECT / "deploy/prepare-programs.sh", "buildx"]
-    programs = subprocess.run(fetch, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
-    plugin = tmp_path_factory.mktemp("docker") / "cli-plugins/docker-buildx"
-    plugin.parent.mkdir()
-    plugin.write_text(BUILDX.format(programs=programs))
-    plugin.chmod(0o755)
-    monkeypatch.setenv("DOCKER_CONFIG", str(plugin.parents[1]))
+    monkeypatch.setenv("DOCKER_CONFIG", install_buildx(tmp_path_factory.mktemp("docker")))
 
 
 def run(hosts, directory, command, status=0):

@@ -1,8 +1,9 @@
-"""Images from the managers: a very large one, and a cluster that is halfway through an upgrade."""
+"""Images from the managers: a very large one, many releases, and a half-upgraded cluster."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 from contextlib import ExitStack
@@ -10,7 +11,8 @@ from pathlib import Path
 
 import pytest
 from support.application.images import Blob
-from support.docker.image_stores import engine_with, large_layer, load
+from support.docker.buildx import install_buildx
+from support.docker.image_stores import docker, engine_with, large_layer, load
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
 from support.lab.releases import V0_4, Release, upgrade
@@ -23,6 +25,16 @@ from swarmctl.lab.image import IMAGE, busybox_image
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.release]
 
 MAX_GROWTH_MIB = 48
+RELEASE_MB = 30
+GROWING = """
+name: growing
+services:
+  web:
+    build: .
+    command: sleep 1000
+    stop_signal: KILL
+    deploy: {update_config: {monitor: 100ms}}
+"""
 
 
 def tasks(cluster, service, host="m1"):
@@ -85,6 +97,50 @@ def test_memory_stays_flat_with_an_image_of_two_gigabytes(tmp_path, record_prope
     growth = {process: after[process] - peak for process, peak in before.items()}
     record_property("growth in MiB", growth)
     assert max(growth.values()) <= MAX_GROWTH_MIB
+
+
+def megabytes_in(directory):
+    usage = subprocess.run(["du", "-sxB1MB", directory], capture_output=True, check=False)
+    return int(usage.stdout.split()[0])
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("store", "builder"),
+    [("containerd", "buildx"), ("overlay2", "buildx"), ("overlay2", "classic")],
+)
+def test_disk_use_stops_growing_with_releases(
+    store, builder, tmp_path, monkeypatch, record_property
+):
+    if builder == "buildx":
+        monkeypatch.setenv("DOCKER_CONFIG", install_buildx(tmp_path / "docker"))
+    (tmp_path / "compose.yaml").write_text(GROWING)
+    (tmp_path / "Dockerfile").write_text(f"FROM {IMAGE}\nCOPY noise /\nWORKDIR /www\n")
+    with engine_lab("grow") as lab:
+        lab.build(["m1"])
+        with engine_with(lab, "m1", store) as engine:
+            lab.form(["m1"])
+            usage = {}
+            for number in range(1, 31):
+                (tmp_path / "noise").write_bytes(os.urandom(RELEASE_MB * 1_000_000))
+                result = lab.run("m1", "env", "-C", str(tmp_path), "swarm", "deploy", timeout=240)
+                assert result.returncode == 0, result.stderr
+                assert "may remain" not in result.stderr
+                if number == 1:
+                    docker(lab, "m1", "tag", "growing-web", "mine")
+                if number % 10 == 0:
+                    with_cache = megabytes_in(engine.folder / "data")
+                    docker(lab, "m1", "builder", "prune", "--all", "--force")
+                    stored = megabytes_in(lab.state.state_dir("m1") / "images")
+                    usage[number] = (stored, megabytes_in(engine.folder / "data"))
+                    record_property(
+                        f"managers, engine, with cache {number}", (*usage[number], with_cache)
+                    )
+            assert docker(lab, "m1", "run", "--rm", "--network=none", "mine", "ls", "/noise")
+    stored, in_engine = usage[30]
+    assert 3 * RELEASE_MB <= stored < 4 * RELEASE_MB
+    # An ended task may not have been removed yet, and containerd keeps a layer in two forms.
+    assert in_engine < usage[10][1] + 3 * RELEASE_MB, usage
 
 
 def test_tasks_avoid_a_manager_whose_release_has_no_images(tmp_path):

@@ -1,0 +1,29 @@
+"""Installs Buildx for the ``docker`` command."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+from support.lab.releases import PROJECT
+
+BUILDX = """#!/bin/sh
+# conda-forge's build reports the version 0.0.0, which Compose refuses.
+if [ "$1" = docker-cli-plugin-metadata ]; then
+    version=$(ls {programs}/../conda-meta | cut -d- -f3)
+    {programs}/docker-buildx "$1" | sed "s/0.0.0+unknown/$version/"
+else
+    exec {programs}/docker-buildx "$@"
+fi
+"""
+
+
+def install_buildx(directory: Path) -> str:
+    """Install the plugin in a directory, and return the value for ``DOCKER_CONFIG``."""
+    fetch = ["bash", PROJECT / "deploy/prepare-programs.sh", "buildx"]
+    programs = subprocess.run(fetch, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+    plugin = directory / "cli-plugins/docker-buildx"
+    plugin.parent.mkdir(parents=True)
+    plugin.write_text(BUILDX.format(programs=programs))
+    plugin.chmod(0o755)
+    return str(directory)
