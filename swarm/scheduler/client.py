@@ -14,7 +14,7 @@ import socket
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 import grpc.aio
@@ -27,10 +27,8 @@ from swarm.api.docker.swarmkit.control_pb2_grpc import ControlStub
 from swarm.api.overswarm.v1 import scheduler_pb2
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub, SchedulerStub
 from swarm.contract import REQUEST_ID_KEY
-from swarm.identity.certs import Credentials
 from swarm.model import Network, Node, Service, ServiceSpec, TaskState, Version
 from swarm.net import grpc_options
-from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
 from swarm.scheduler.codec import (
     decode_create_tasks,
@@ -49,9 +47,11 @@ from swarm.scheduler.model import (
     WatchKind,
     WatchUpdate,
 )
-from swarm.scheduler.renewal import keep_renewed
 from swarm.util import text
 from swarm.util.backoff import Backoff
+
+if TYPE_CHECKING:  # TLS is slow to import, and users of this package's other modules need none.
+    from swarm.identity.certs import Credentials
 
 CALL_TIMEOUT: Final = 30.0
 """Default deadline for a call and its retries, in seconds. An election takes 1 to 2 seconds."""
@@ -450,6 +450,9 @@ async def connect(
     Raises:
         HostError: the credentials cannot be loaded.
     """
+    from swarm.net.dialer import TlsDialer
+    from swarm.scheduler.renewal import keep_renewed
+
     dialer = TlsDialer(directory=directory, credentials=credentials, logger=log)
 
     def open_channel(target: str) -> grpc.aio.Channel:
@@ -495,6 +498,8 @@ def load_credentials(directory: Path) -> Credentials:
     Raises:
         HostError: a file is missing or cannot be read.
     """
+    from swarm.identity.certs import Credentials
+
     try:
         root, cert, key = (
             text.pem((directory / name).read_bytes(), name)

@@ -1,8 +1,8 @@
 """``swarm deploy`` on one host, beside ``docker compose up --wait`` and the last release.
 
-Each has a host and an engine of its own. The project has two services, and a change affects one of
-them: its environment or, with builds, a file in its image. ``swarm deploy`` then monitors the new
-task for five seconds, which Compose does not.
+Each has a host and an engine of its own. The project has two services. A change affects the one
+that publishes a port: its environment or, with builds, a file in its image. ``swarm deploy``
+then monitors the new task for five seconds, which Compose does not.
 """
 
 from __future__ import annotations
@@ -110,4 +110,5 @@ def _write_project(directory: Path, *, builds: bool) -> None:
         else:
             service |= {"image": IMAGE, "pull_policy": "never", "environment": {"VERSION": content}}
         services[name] = service
+    services["web"]["ports"] = [f"{8001 if builds else 8000}:80"]
     (directory / "compose.json").write_text(json.dumps({"services": services}))

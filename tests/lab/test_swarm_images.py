@@ -234,7 +234,10 @@ def check_that_old_images_are_freed(cluster, host, capsys):
             build(version)
             project = "" if version == "by-hand" else "shop"
             pushed = push_image(client, ids[version], name="shop-web", project=project)
-            tag_built_image(api, ids[version], parse(pushed.reference))
+            image_id = f"sha256:{ids[version]}"
+            tag_built_image(api, "base", image_id, parse(pushed.reference))
+            assert parse(pushed.reference).local_tag not in tags(cluster, host)
+            tag_built_image(api, ids[version], image_id, parse(pushed.reference))
         build("never-pushed")
         build("named-by-id")
         build("foreign", project="blog")

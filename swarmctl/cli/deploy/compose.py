@@ -10,8 +10,8 @@ import stat
 import subprocess
 import sys
 from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -91,8 +91,10 @@ class Compose:
 
     def read(self) -> Project:
         """Resolve the project, and read its secrets and configs into memory."""
-        config = self._config(self._selection.arguments(), self._stdin)
-        self._complete(config)
+        with ThreadPoolExecutor(1) as pool:
+            probe = pool.submit(self._resolve, _PROBE, [os.devnull])
+            config = self._config(self._selection.arguments(), self._stdin)
+        self._complete(config, probe.result())
         directory = self._selection.directory()
         contents = {}
         modes = {}
@@ -152,23 +154,19 @@ class Compose:
             " described at https://docs.docker.com/compose/install/linux/"
         )
 
-    def _complete(self, config: Json) -> None:
+    def _complete(self, config: Json, probe: Json) -> None:
         """Remove the differences between the outputs of Compose's releases."""
-        if isinstance(self._probe["command"], str) or self._prints_yaml:
+        if isinstance(probe["command"], str) or self._prints_yaml:
             names = self._output(
                 [*self._selection.arguments(), "config", "--services"], self._stdin
             )
             compat_compose.complete(config, names.decode().split(), self._read_variables)
         # Compose 2 leaves out the value false, and later releases leave out true.
-        creates_by_default = "create_host_path" not in self._probe["volumes"][0].get("bind", {})
+        creates_by_default = "create_host_path" not in probe["volumes"][0].get("bind", {})
         for service in (config.get("services") or {}).values():
             for mount in service.get("volumes", ()):
                 if mount.get("bind") is not None:
                     mount["bind"].setdefault("create_host_path", creates_by_default)
-
-    @cached_property
-    def _probe(self) -> Json:
-        return self._resolve(_PROBE, [os.devnull])
 
     def _resolve(
         self, service: Json, env_files: Sequence[str], environment: Mapping[str, str] | None = None

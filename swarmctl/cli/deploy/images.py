@@ -64,6 +64,7 @@ class Images:
     _pinned: dict[str, PinnedImage] = field(default_factory=dict)
     _pushed: dict[tuple[str, str], str] = field(default_factory=dict)  # by image and platform
     _built: set[str] = field(default_factory=set)
+    _inspected: dict[str, Json | None] = field(default_factory=dict)  # until a build or a pull
 
     def build(self, compose: Compose) -> None:
         """Build the images that do not come from a registry."""
@@ -84,6 +85,7 @@ class Images:
             try:
                 compose.build(keys, pull=self.pull)
             finally:
+                self._inspected.clear()
                 free_replaced_images(self.api, self.client, earlier)
         for image in map(self.project.image_of, keys):
             if self._inspect(image) is None:
@@ -100,7 +102,7 @@ class Images:
         for key, pinned in self._pinned.items():
             is_periodic = pull_policy.period_of(self.project.services[key]) is not None
             if is_periodic and pinned.is_in_registry and not self.dry_run and self._is_due(key):
-                compose.pull(key)  # As in Compose, a local pull starts the next period.
+                self._pull(compose, key)  # As in Compose, a local pull starts the next period.
 
     def volumes(self, stack: Stack, compose: Compose) -> dict[str, set[str]]:
         """Return the volumes of the pinned images that must be added, by the service's key."""
@@ -135,6 +137,7 @@ class Images:
 
     def local_image(self, compose: Compose, key: str) -> str:
         """Return the name of a service's image in this node's engine, after a pull if necessary."""
+        self._inspected.clear()  # tasks may have fetched it meanwhile
         name = self._local_name(key)
         pinned = self._pinned[key]
         if not is_swarm_image(name) and self._inspect(name) is not None:
@@ -142,7 +145,7 @@ class Images:
         if is_swarm_image(pinned.reference):
             return self._local_copy(parse(pinned.reference))
         if pinned.is_in_registry:
-            compose.pull(key)
+            self._pull(compose, key)
         return name
 
     def _local_copy(self, reference: Reference) -> str:
@@ -292,11 +295,17 @@ class Images:
             platforms.append(Platform(os=platform["os"], architecture=architecture))
         return PinnedImage(f"{image}@{found['Descriptor']['digest']}", platforms)
 
+    def _pull(self, compose: Compose, key: str) -> None:
+        compose.pull(key)
+        self._inspected.clear()
+
     def _inspect(self, image: str) -> Json | None:
-        try:
-            return inspect_image(self.api.get, image)
-        except NotFoundError:
-            return None
+        if image not in self._inspected:
+            try:
+                self._inspected[image] = inspect_image(self.api.get, image)
+            except NotFoundError:
+                self._inspected[image] = None
+        return self._inspected[image]
 
     def _inspect_local(self, key: str) -> Json | None:
         """Describe this node's copy of a service's image, if it has one."""
@@ -325,10 +334,8 @@ class Images:
         reference = push_with_progress(
             self.client, image, platform=platform, project=self.project.name
         )
-        is_built = image in map(self.project.image_of, self._buildable())
-        # Another build may have taken the name during the push.
-        if is_built and (self._inspect(image) or {}).get("Id") == image_id:
-            tag_built_image(self.api, image_id, parse(reference))
+        if image in map(self.project.image_of, self._buildable()):
+            tag_built_image(self.api, image, image_id, parse(reference))
         return reference
 
     def _volumes_of(self, service: StackService, compose: Compose) -> set[str]:
@@ -341,7 +348,7 @@ class Images:
             # The engine tells an image's volumes only once it has the image.
             node = self.cluster.nodes[self.cluster.node_id]
             if pinned.is_in_registry and is_available(node) and may_run_on(service.spec, node):
-                compose.pull(service.key)
+                self._pull(compose, service.key)
                 image = self._inspect_local(service.key)
             if image is None and not local_data(service.spec):
                 print_warning(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
+from urllib.parse import quote
 
 from swarm.api.docker.swarmkit.control_pb2 import ListServicesRequest
 from swarm.api.overswarm.v1.images_pb2 import FreeImagesRequest, ListImagesRequest
@@ -46,14 +47,22 @@ def free_replaced_images(api: Api, client: Client, image_ids: Collection[str]) -
         _remove_unnamed(api, client, [image for image in dangling if image["Id"] in image_ids])
 
 
-def tag_built_image(api: Api, image_id: str, reference: Reference) -> None:
-    """Give a built image the tag under which tasks run it, unless an equal image has that."""
+def tag_built_image(api: Api, name: str, image_id: str, reference: Reference) -> None:
+    """Give a pushed image the tag under which tasks run it, unless an equal image has that.
+
+    ``name`` must still lead to ``image_id``. Otherwise, the push may have read another image.
+    """
     with _warning_on_failure():
-        try:
-            api.get(f"/images/{reference.local_tag}/json")
-        except NotFoundError:
+        if _id_of(api, reference.local_tag) is None and _id_of(api, name) == image_id:
             repository = PREFIX + reference.name
             api.call("POST", path("images", image_id, "tag", repo=repository, tag=reference.digest))
+
+
+def _id_of(api: Api, name: str) -> str | None:
+    try:
+        return str(api.get(f"/images/{quote(name, '/:@')}/json")["Id"])
+    except NotFoundError:
+        return None
 
 
 def _remove_unnamed(api: Api, client: Client, images: Iterable[Json]) -> None:

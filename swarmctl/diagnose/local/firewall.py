@@ -19,7 +19,6 @@ from swarm.linux.firewall import ACCEPT, DROP, UNKNOWN, Condition, Filter, Rule
 from swarm.linux.firewall_reader import read_filters
 from swarm.linux.interface_names import is_guest_interface
 from swarmctl.diagnose.check import Check, data_path_port, passed, unknown, warning
-from swarmctl.diagnose.local import netstate
 from swarmctl.diagnose.local.firewall_changes import (
     MESH,
     OWN_DEVICES,
@@ -106,6 +105,8 @@ def _judge_unreadable(filters: Sequence[Filter]) -> Iterator[Check]:
 
 
 def read_host() -> Host:
+    from swarmctl.diagnose.local import netstate  # slow to import
+
     state = netstate.dump("links", "addresses")
     names = {link["index"]: link["ifname"] for link in state["links"]}
     host = Host(local=[_DEFAULT_OUTBOUND_POOL])

@@ -218,6 +218,14 @@ def test_commands_for_the_cluster_start_without_large_libraries(module: str) -> 
     assert not HEAVY & set(loaded.stdout.split())
 
 
+def test_a_deployment_starts_without_libraries_that_it_may_not_need() -> None:
+    code = "import sys, swarmctl.cli.deploy.deployment; print(*sys.modules)"
+    loaded = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    assert not {"cryptography", "pyroute2"} & set(loaded.stdout.split())
+
+
 def test_a_command_ends_although_a_thread_of_grpc_has_a_lock(no_daemon: str) -> None:
     """Python stops threads abruptly on exit, and a stream's finalizer needs their lock."""
     program = """
