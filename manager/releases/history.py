@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from manager.cluster.features import lacks
@@ -15,7 +16,7 @@ from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError,
 from swarm.features import Feature
 from swarm.images.reference import match
 from swarm.model import Service, ServiceSpec
-from swarm.reports.releases import MAX_RELEASES, is_good
+from swarm.reports.releases import MAX_RELEASES, is_good, origin_of
 from swarm.settings.policy import STACK_LABEL
 
 MAX_TEXT: Final = 256
@@ -88,7 +89,10 @@ def begin_release(tx: Transaction, request: pb.BeginReleaseRequest) -> list[pb.R
         release.commit = request.commit
         release.restores = request.restores
         if releases:
-            releases[-1].finished_services[:] = request.finished_services
+            _add_finished(releases[-1], request.finished_services)
+        for earlier in releases:
+            if origin_of(earlier) == request.restores:
+                _add_finished(release, earlier.finished_services)
         releases.append(release)
         records.write_content(tx, record.name, release.number, request.content)
         _drop_oldest(tx, record)
@@ -164,6 +168,10 @@ def _overtaken(record: pb.ProjectRecord) -> PreconditionError:
         f"this command was out of touch with the managers for too long, and {other} has taken"
         f" over project {record.name}: check 'swarm compose releases', and repeat it if need be"
     )
+
+
+def _add_finished(release: pb.Release, services: Iterable[str]) -> None:
+    release.finished_services[:] = sorted({*release.finished_services, *services})
 
 
 def _drop_oldest(tx: Transaction, record: pb.ProjectRecord) -> None:

@@ -17,6 +17,7 @@ _COMMANDS: Final = {
     "ca": "swarmctl.cli.admin.ca:ca",
     "client-cert": "swarmctl.cli.admin.client_cert:client_cert",
     "completion": "swarmctl.cli.tree:completion",
+    "compose": "swarmctl.cli.compose.group:compose",
     "config": "swarmctl.cli.services.secrets_configs:config",
     "connectivity": "swarmctl.cli.tools.diagnose:connectivity",
     "daemon": "swarmctl.cli.admin.daemon:daemon",
@@ -53,7 +54,7 @@ _COMMANDS: Final = {
 }
 
 _HEADINGS: Final = {
-    "Common commands": "deploy service stack network node init join migrate doctor ui",
+    "Common commands": "deploy compose service stack network node init join migrate doctor ui",
     "Management commands": "secret config image policy",
     "Troubleshooting commands": "info trace connectivity flows endpoints gossip",
     "Cluster commands": "join-token leave update backup restore unlock* ca client-cert rotate-keys",
@@ -69,7 +70,6 @@ INVALID_FLAG: Final = 125
 _DOCKER_COMMANDS: Final = frozenset(
     {
         "build",
-        "compose",
         "container",
         "context",
         "cp",

@@ -20,6 +20,8 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``restarts``: handles services that may be meant to exit.
 - ``conflicts``, ``name_conflicts``, ``port_conflicts``: check the stack against what exists.
 - ``changes``, ``plan``: compare the stack with the running services.
+- ``releases``: what a deployment records. ``rollback`` turns that into a stack again, and
+  ``rollback_data`` keeps it with the present data and secrets.
 - ``specs``: reads specs and tasks.
 - ``values``: converts durations, sizes, choices and templates.
 """

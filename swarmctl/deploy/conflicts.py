@@ -40,6 +40,13 @@ def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> No
         _check_external_volumes(project, service, cluster, report)
 
 
+def check_restored(stack: Stack, cluster: ClusterState) -> None:
+    """Report what has taken the data or the ports of an earlier release since."""
+    _replace_orphans(stack, cluster)
+    _check_writers(stack, cluster)
+    check_ports(stack, cluster)
+
+
 def _check_plain_compose(stack: Stack, cluster: ClusterState) -> bool:
     """Refuse a project that has containers under Compose, and return whether it has.
 

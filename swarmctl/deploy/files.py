@@ -1,7 +1,7 @@
 """Translates secrets and configs.
 
 Each content is stored under its own name. An edit therefore reaches a service together with the
-rest of its new spec, after its dependencies, and a rollback brings the old content back.
+rest of its new spec, after its dependencies, and ``service rollback`` undoes it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final
 
 from swarm.api.docker.swarmkit.specs_pb2 import (
@@ -22,6 +22,7 @@ from swarm.api.docker.swarmkit.specs_pb2 import (
     ServiceSpec,
 )
 from swarm.api.docker.swarmkit.types_pb2 import Annotations, Driver
+from swarm.api.overswarm.v1.releases_pb2 import Release
 from swarm.contract import PROJECT_LABEL
 from swarm.docker.convert import Json
 from swarmctl.deploy.model import ClusterState, FileName, FileSpec, Project, Report, Stack
@@ -33,6 +34,7 @@ MAX_BYTES: Final = {"secret": 500 * 1024, "config": 1000 * 1024}
 
 _READABLE: Final = 0o444
 _EXECUTABLE: Final = 0o111
+_DIGEST: Final = re.compile(r"-[0-9a-f]{12}$")
 _STEM_LENGTH: Final = 50  # leaves room for the hash in a name of 63 characters
 
 
@@ -149,9 +151,33 @@ def new_files(stack: Stack, cluster: ClusterState) -> dict[FileName, FileSpec]:
     return {file: spec for file, spec in specs.items() if file not in cluster.files}
 
 
-def obsolete_files(stack: Stack, cluster: ClusterState) -> list[FileName]:
-    """Return the files of earlier deployments that no service uses, or would after a rollback."""
+def latest_version(secret: str, releases: Sequence[Release], among: Container[FileName]) -> str:
+    """Return the name of a secret's most recently released content ``among`` some files.
+
+    Return ``secret`` itself if there is none, or if it cannot be told from another secret's.
+    """
+    stem = _DIGEST.sub("", secret)
+    for release in reversed(releases):
+        versions = [name for name in release.secrets if _DIGEST.sub("", name) == stem]
+        if len(versions) > 1:  # Two long names begin alike.
+            break
+        if versions and FileName("secret", versions[0]) in among:
+            return versions[0]
+    return secret
+
+
+def obsolete_files(
+    stack: Stack, cluster: ClusterState, releases: Sequence[Release] = ()
+) -> list[FileName]:
+    """Return the files of earlier deployments that no service uses, or would after a rollback.
+
+    A rollback to one of the ``releases`` needs its configs, and the latest content of its secrets.
+    """
     needed: set[FileName] = set()
+    for release in releases:
+        needed.update(FileName("config", name) for name in release.configs)
+        for name in release.secrets:
+            needed.add(FileName("secret", latest_version(name, releases, cluster.files)))
     for service in cluster.services.values():
         needed.update(used_files(service.spec), used_files(service.previous_spec))
     obsolete = []

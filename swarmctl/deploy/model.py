@@ -275,6 +275,7 @@ class Stack:
         prunes: whether the services that the project no longer has are removed.
         notes: lines for the plan about the whole project.
         network_notes: lines for the plan about each of its own networks, by name.
+        skipped_jobs: the jobs that a rollback neither runs nor removes, with the plan's lines.
     """
 
     name: str
@@ -285,7 +286,9 @@ class Stack:
     prunes: bool = False
     network_notes: dict[str, list[str]] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+    skipped_jobs: dict[str, list[str]] = field(default_factory=dict)
 
     def orphans(self, cluster: ClusterState) -> list[str]:
         """Return the deployed services that the project no longer has."""
-        return sorted(cluster.stack_services(self.name).keys() - self.services.keys())
+        known = self.services.keys() | self.skipped_jobs.keys()
+        return sorted(cluster.stack_services(self.name).keys() - known)

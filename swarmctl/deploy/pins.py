@@ -39,6 +39,17 @@ def pinned_node(spec: ServiceSpec) -> str:
     return ""
 
 
+def move_pin(spec: ServiceSpec, node_id: str) -> None:
+    """Pin a service to a node permanently, in place of any other."""
+    constraints = spec.task.placement.constraints
+    if old := pinned_node(spec):
+        constraints[list(constraints).index(_PIN + old)] = _PIN + node_id
+        if labels_of(spec).get(PINNED_NODE):
+            labels_of(spec)[PINNED_NODE] = node_id
+    else:
+        pin(spec, node_id, is_temporary=False)
+
+
 def remove_first_pin(spec: ServiceSpec) -> None:
     """Remove the temporary pin that a service's label names, if it has one."""
     if node_id := labels_of(spec).pop(FIRST_NODE, ""):

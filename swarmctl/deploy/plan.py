@@ -90,6 +90,7 @@ def describe(stack: Stack, cluster: ClusterState, steps: list[Step]) -> list[str
     for step in steps:
         kind = "job" if is_job(step.service.spec) else "service"
         rows.append((step.action, f"{kind} {step.service.name}", _details(step)))
+    rows += [("skip", f"job {name}", details) for name, details in stack.skipped_jobs.items()]
     for name in stack.orphans(cluster):
         if stack.prunes:
             heirs = [other.name for other in stack.services.values() if name in other.replaces]

@@ -1,6 +1,8 @@
 """``swarm deploy``: runs Compose, pins the images, and carries out a plan.
 
 Start reading at ``command``. The translation and the plan are in :mod:`swarmctl.deploy`.
+``deployment`` reads a project, and ``rollback`` an earlier release. Both hand a stack to
+``change``, which carries it out under the project's ``lock``, and has ``release`` record it.
 
 Before the command changes anything, ``validation`` sends the planned objects to the leader.
 :mod:`manager.rpc.plans` applies them with the same functions as real requests, in a transaction

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import click
@@ -20,6 +21,7 @@ from swarmctl.cli.parsing.options import DURATION, flag, option, repeatable
 @flag("--no-build", "Build nothing: use this node's images, or those in their registries")
 @flag("--pull", "Look for newer versions of images and base images")
 @flag("--prune", "Remove services that are no longer in the project")
+@flag("--rollback-on-failure", "Return to the last good release if the deployment fails")
 @flag("--with-registry-auth", "Send registry credentials to the nodes")
 @option("--timeout", "Time to wait for the services (0 for no limit)", type=DURATION, default="10m")
 @click.pass_obj
@@ -30,6 +32,7 @@ def deploy(
     no_build: bool,
     pull: bool,
     prune: bool,
+    rollback_on_failure: bool,
     with_registry_auth: bool,
     timeout: int,
     **selection: Any,
@@ -40,23 +43,36 @@ def deploy(
     managers, prints what will change, and updates the services in the order of depends_on.
 
     The exit status is 0 only if the new version runs. An interrupted deployment can be repeated.
+    A deployment that changes something is a release, which 'swarm compose rollback' undoes.
     """
     from swarm.client import connect
     from swarmctl.cli.api import Api
-    from swarmctl.cli.deploy.compose import Compose, Selection
+    from swarmctl.cli.deploy.change import RolloutOptions
+    from swarmctl.cli.deploy.compose import Compose
     from swarmctl.cli.deploy.deployment import Deployment
+    from swarmctl.cli.deploy.lock import lock_project
+    from swarmctl.cli.deploy.release import git_commit
+    from swarmctl.cli.deploy.rollback import undoing_failure
+    from swarmctl.cli.deploy.selection import Selection
 
     api = Api(host)
     compose = Compose(Selection(**selection), api.address)
+    options = RolloutOptions(timeout=timeout / 1e9, with_registry_auth=with_registry_auth)
     try:
         with connect(host) as client:
-            deployment = Deployment(api, client, compose, prune=prune)
-            deployment.prepare_images(build=not no_build, pull=pull, dry_run=dry_run)
-            steps = deployment.show_plan()
-            if not dry_run:
-                deployment.roll_out(steps, timeout / 1e9, with_registry_auth=with_registry_auth)
-                deployment.clean_up(steps)
-                deployment.advise()
-                click.echo(f"{deployment.name} is deployed.")
+            project = compose.read()
+            with lock_project(
+                client, project.name, "a deployment", options.timeout, dry_run=dry_run
+            ) as lock:
+                deployment = Deployment(api, client, compose, project, prune=prune)
+                deployment.prepare_images(build=not no_build, pull=pull, dry_run=dry_run)
+                change = deployment.show_plan()
+                if dry_run:
+                    return
+                with undoing_failure(api, client, lock, options, rolls_back=rollback_on_failure):
+                    commit = partial(git_commit, project.directory)
+                    change.carry_out(lock, options, commit, prepare=deployment.seed_volumes)
+            deployment.advise()
+            click.echo(f"{project.name} is deployed.")
     except BrokenPipeError as error:  # other commands exit with status 0 in this case
         raise HostError("the output was closed during the deployment: deploy again") from error

@@ -11,7 +11,6 @@ import subprocess
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +18,7 @@ from swarm.docker.convert import Json
 from swarm.errors import HostError, InvalidArgumentError
 from swarmctl.cli.deploy import compat_compose
 from swarmctl.cli.deploy.proxies import proxy_variables
+from swarmctl.cli.deploy.selection import Selection
 from swarmctl.cli.docker_command import docker_environment
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.deploy.container import seccomp_file
@@ -34,44 +34,6 @@ _PROBE: Final = {"image": "unused", "command": "a b", "volumes": ["/a:/a"]}
 
 _UNSET: Final = "overswarm-unset"
 _NAME: Final = re.compile(rb'^name: "?([\w-]+)', re.MULTILINE)
-_DEFAULT_FILES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Selection:
-    """The options that select a project, which have the same meaning as in Compose."""
-
-    files: Sequence[str] = ()
-    project_name: str | None = None
-    project_directory: str | None = None
-    profiles: Sequence[str] = ()
-    env_files: Sequence[str] = ()
-
-    def arguments(self) -> list[str]:
-        words = [f"--file={file}" for file in self.files]
-        words += [f"--profile={profile}" for profile in self.profiles]
-        words += [f"--env-file={file}" for file in self.env_files]
-        if self.project_name:
-            words.append(f"--project-name={self.project_name}")
-        if self.project_directory:
-            words.append(f"--project-directory={self.project_directory}")
-        return words
-
-    def directory(self) -> str:
-        """Return the project's directory, which Compose does not print."""
-        current = Path.cwd()
-        logical = Path(os.environ.get("PWD", current))
-        if logical.is_absolute() and logical.resolve() == current:
-            current = logical  # Compose keeps the symbolic links in this path
-        if self.project_directory:
-            return os.path.normpath(current / self.project_directory)
-        files = self.files or os.environ.get("COMPOSE_FILE", "").split(os.pathsep)
-        if files[0]:
-            return os.path.normpath((current / files[0]).parent)
-        for directory in (current, *current.parents):
-            if any((directory / name).exists() for name in _DEFAULT_FILES):
-                return str(directory)
-        return str(current)
 
 
 class Compose:
@@ -108,6 +70,10 @@ class Compose:
             else:
                 contents[file] = self._content(definition)
         return Project(config, directory, contents, modes, proxy_variables())
+
+    def name(self) -> str:
+        """Return the project's name."""
+        return str(self._config(self._selection.arguments(), self._stdin)["name"])
 
     def build(self, keys: Sequence[str], *, pull: bool) -> None:
         """Build the images of some services, with Compose's output on stderr."""

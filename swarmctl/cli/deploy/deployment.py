@@ -1,4 +1,4 @@
-"""The phases of a deployment, from checking the project to removing what it no longer needs."""
+"""The phases of a deployment, from checking the project to its plan."""
 
 from __future__ import annotations
 
@@ -7,31 +7,19 @@ from functools import partial
 import click
 
 from swarm.client import Client
-from swarm.errors import PreconditionError, SwarmError
 from swarm.settings.local_data import is_data
-from swarmctl.cli.api import Api, path
+from swarmctl.cli.api import Api
+from swarmctl.cli.deploy.change import Change, Reporter
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.exposure import warn_of_exposure
 from swarmctl.cli.deploy.images import Images
-from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.state import read_state, with_inventories
-from swarmctl.cli.deploy.submit import (
-    Submitter,
-    create_prerequisites,
-    remove_first_pins,
-    remove_services,
-)
-from swarmctl.cli.deploy.validation import validate
 from swarmctl.cli.deploy.volumes import seed_volumes
-from swarmctl.cli.printing.output import print_error, print_warning
-from swarmctl.deploy.files import obsolete_files
 from swarmctl.deploy.image_volumes import deployed_volumes, with_volumes
-from swarmctl.deploy.model import ClusterState
-from swarmctl.deploy.plan import Step, describe, plan
+from swarmctl.deploy.model import ClusterState, Project
 from swarmctl.deploy.seeding import seeds
 from swarmctl.deploy.specs import mounts_of
 from swarmctl.deploy.translate import complete, translate
-from swarmctl.text import printable
 
 
 class Deployment:
@@ -41,13 +29,15 @@ class Deployment:
         PreconditionError: the project cannot be deployed; the reasons have been printed.
     """
 
-    def __init__(self, api: Api, client: Client, compose: Compose, *, prune: bool) -> None:
+    def __init__(
+        self, api: Api, client: Client, compose: Compose, project: Project, *, prune: bool
+    ) -> None:
         self._api = api
         self._client = client
         self._compose = compose
         self._prune = prune
-        self._project = compose.read()
-        self._warned: set[str] = set()
+        self._project = project
+        self._reporter = Reporter("deployed")
         self.name = self._project.name
         self._cluster = self._survey()
         self._without_image_volumes = translate(self._project, self._cluster)
@@ -73,39 +63,17 @@ class Deployment:
         with_checks = set(filter(images.has_health_check, self._project.services))
         complete(self._project, self._stack, self._cluster, with_checks)
 
-    def show_plan(self) -> list[Step]:
-        steps = plan(self._stack, self._cluster)
-        validate(self._client, self._stack, self._cluster, steps)
+    def show_plan(self) -> Change:
+        """Print the plan, and return the change that carries it out."""
+        change = Change(self._api, self._client, self._stack, self._cluster)
         warn_of_exposure(self._project, self._stack, self._cluster, self._client.info().engine)
-        self._print_report()
-        for line in describe(self._stack, self._cluster, steps):
-            click.echo(printable(line))
-        return steps
+        self._reporter.print(self._stack)
+        change.print_plan()
+        return change
 
-    def roll_out(self, steps: list[Step], timeout: float, *, with_registry_auth: bool) -> None:
-        create_prerequisites(self._api, self._stack, self._cluster)
+    def seed_volumes(self) -> None:
         local_image = partial(self._images.local_image, self._compose)
         seed_volumes(self._api, seeds(self._stack, self._cluster), local_image)
-        self._submitter = Submitter(
-            api=self._api,
-            client=self._client,
-            stack=self._stack,
-            read_state=self._read_state,
-            with_registry_auth=with_registry_auth,
-        )
-        Rollout(api=self._api, submitter=self._submitter, steps=steps).run(timeout)
-
-    def clean_up(self, steps: list[Step]) -> None:
-        if self._prune and (orphans := self._stack.orphans(self._cluster)):
-            remove_services(self._api, self._cluster, orphans)
-            self._submitter.limit_rollbacks()
-        try:
-            cluster = self._read_state()
-            remove_first_pins(self._api, steps, cluster)
-            for file in obsolete_files(self._stack, cluster):
-                self._api.call("DELETE", path(f"{file.kind}s", cluster.files[file].id))
-        except SwarmError as error:
-            print_warning(f"the next deployment will finish cleaning up: {error}")
 
     def advise(self) -> None:
         """Warn of the Compose commands that would now start a second writer on the data."""
@@ -117,25 +85,11 @@ class Deployment:
                 err=True,
             )
 
-    def _read_state(self) -> ClusterState:
-        return read_state(self._api, self._client, self.name)
-
     def _survey(self) -> ClusterState:
-        return with_inventories(self._read_state(), self._client, self._project)
+        cluster = read_state(self._api, self._client, self.name)
+        return with_inventories(cluster, self._client, self._project)
 
     def _translate(self, image_volumes: dict[str, set[str]]) -> None:
         project = with_volumes(self._project, image_volumes)
         self._stack = translate(project, self._cluster, prune=self._prune)
-        self._print_report()
-
-    def _print_report(self) -> None:
-        """Print the warnings that are new, and end the deployment if there are errors."""
-        report = self._stack.report
-        for warning in report.warnings:
-            if warning not in self._warned:
-                self._warned.add(warning)
-                print_warning(warning)
-        for error in dict.fromkeys(report.errors):
-            print_error(error)
-        if report.errors:
-            raise PreconditionError(f"{self.name} cannot be deployed; no service was changed")
+        self._reporter.print(self._stack)

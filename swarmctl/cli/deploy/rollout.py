@@ -25,7 +25,7 @@ from swarmctl.text import printable
 MAX_POLL_INTERVAL: Final = 1.0
 """Seconds between two rounds of reports once no service has made progress for a while."""
 
-_TRANSIENT: Final = (
+TRANSIENT: Final = (
     UnavailableError,
     DeadlineError,
     DaemonUnreachableError,
@@ -76,7 +76,7 @@ class Rollout:
             if name not in self._order.watches and self._order.is_due(name):
                 self._start(step)
             return name in self._order.watches and self._poll(name)
-        except _TRANSIENT as error:
+        except TRANSIENT as error:
             self._show(name, f"retrying: {error}")
             return False
         except SwarmError as error:

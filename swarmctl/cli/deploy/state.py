@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
@@ -76,6 +77,13 @@ def with_inventories(cluster: ClusterState, client: Client, project: Project) ->
             number = str(port.get("published", "")).partition("-")[0]
             if number.isdecimal() and int(number) <= _MAX_PORT:
                 ports.add(int(number))
+    return ask_nodes(cluster, client, volumes, ports)
+
+
+def ask_nodes(
+    cluster: ClusterState, client: Client, volumes: tuple[str, ...], ports: Collection[int]
+) -> ClusterState:
+    """Ask all nodes which of some volumes and ports they have, and add their answers to a state."""
     if not volumes and not ports:
         return cluster
     question = InventoryQuestion(volumes=volumes, ports=tuple(sorted(ports)[:MAX_CHECKED_PORTS]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from secrets import token_hex
@@ -101,6 +101,10 @@ class Submitter:
 
     A second release of a slot would move it away from the data that it has written since the first.
     Each release therefore has a request ID, by which managers recognise a repetition.
+
+    Attributes:
+        check_lock: raises SwarmError unless the deployment may still change the project.
+        unproven: the services whose present spec has not worked, and is no target for a rollback.
     """
 
     api: Api
@@ -108,6 +112,8 @@ class Submitter:
     stack: Stack
     read_state: Callable[[], ClusterState]
     with_registry_auth: bool
+    check_lock: Callable[[], None] = lambda: None
+    unproven: Collection[str] = ()
 
     def __post_init__(self) -> None:
         self.cluster = self.read_state()
@@ -124,6 +130,7 @@ class Submitter:
         service = step.service
         if not self._is_needed(step):
             return True
+        self.check_lock()
         if service.name not in self._releases:
             if not self._submit_once(step):
                 return False
@@ -145,7 +152,7 @@ class Submitter:
         if self._has_limited_rollbacks:
             return
         request = SupersedeRollbackTargetsRequest()
-        for name in sorted(self.stack.services.keys() - self._changed):
+        for name in sorted(self.stack.services.keys() - self._changed - set(self.unproven)):
             service = self._find(name)
             if service is not None and service.HasField("previous_spec"):
                 request.versions[service.id] = service.meta.version.index
@@ -221,7 +228,10 @@ class Submitter:
         target = path("services", "create", policyChecked=1)
         if deployed is not None:
             version = deployed.meta.version.index
-            target = path("services", deployed.id, "update", version=version, policyChecked=1)
+            query = {"version": version, "policyChecked": 1}
+            if step.service.name in self.unproven:
+                query["keepsPrevious"] = 1
+            target = path("services", deployed.id, "update", **query)
             spec = as_update(spec, deployed.spec, self.cluster)
             if step.force:
                 spec.task.force_update += 1

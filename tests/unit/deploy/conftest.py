@@ -11,7 +11,8 @@ from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.docker.convert import from_json, to_json
 from swarm.model import Node, NodeDescription, NodeState, NodeStatus
 from swarm.reports.rollout import RolloutPhase, RolloutReport
-from swarmctl.cli.deploy.compose import Compose, Selection
+from swarmctl.cli.deploy.compose import Compose
+from swarmctl.cli.deploy.selection import Selection
 from swarmctl.deploy.model import ClusterState, TaskCounts
 
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmctl.cli.deploy.compose import Compose, Selection
+from swarmctl.cli.deploy.compose import Compose
+from swarmctl.cli.deploy.selection import Selection
 from swarmctl.deploy.translate import translate
 
 pytestmark = [pytest.mark.long, pytest.mark.release]

@@ -9,7 +9,8 @@ import pytest
 
 from manager.cluster.secrets import MAX_CONFIG, MAX_SECRET
 from swarm.errors import HostError
-from swarmctl.cli.deploy.compose import Compose, Selection
+from swarmctl.cli.deploy.compose import Compose
+from swarmctl.cli.deploy.selection import Selection
 from swarmctl.deploy.files import MAX_BYTES
 from swarmctl.deploy.keys import IGNORED, REFUSED, SUPPORTED, check_keys
 from swarmctl.deploy.model import Report

@@ -102,6 +102,15 @@ def test_failed_releases_never_displace_the_last_good_one(world):
     assert [it.number for it in history(world)] == [1, *range(5, 14)]
 
 
+def test_a_rollback_remembers_which_services_had_finished_under_its_target(world):
+    ship(world, 1)
+    lock(world)
+    for fields in {"finished_services": ["seed"]}, {"restores": 1}, {"finished_services": ["b"]}:
+        begin(world, **fields)
+        end(world, GOOD)
+    assert [it.finished_services for it in history(world)] == [["seed"], [], ["b", "seed"], []]
+
+
 def test_a_repeated_request_begins_one_release(world):
     lock(world)
     assert begin(world) == begin(world) == history(world)

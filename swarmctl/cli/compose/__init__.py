@@ -1,0 +1,5 @@
+"""``swarm compose``: the commands for a deployed project, in the words of Docker Compose.
+
+- ``group``: the group, with the options that select a project. Start reading here.
+- ``releases``: ``releases`` and ``rollback``. They build on :mod:`swarmctl.cli.deploy`.
+"""

@@ -1,0 +1,149 @@
+"""Plans and carries out the change to a stack, for a deployment and for a rollback alike."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import click
+
+from swarm.api.overswarm.v1.releases_pb2 import BeginReleaseRequest, ReleaseContent
+from swarm.client import Client
+from swarm.errors import PreconditionError, SwarmError
+from swarmctl.cli.api import Api, path
+from swarmctl.cli.deploy.lock import ProjectLock
+from swarmctl.cli.deploy.release import read_content, recording
+from swarmctl.cli.deploy.rollout import Rollout
+from swarmctl.cli.deploy.state import read_state
+from swarmctl.cli.deploy.submit import (
+    Submitter,
+    create_prerequisites,
+    remove_first_pins,
+    remove_services,
+)
+from swarmctl.cli.deploy.validation import validate
+from swarmctl.cli.printing.output import print_error, print_warning
+from swarmctl.deploy.files import obsolete_files
+from swarmctl.deploy.model import ClusterState, Stack
+from swarmctl.deploy.plan import describe, plan
+from swarmctl.deploy.releases import content_of, finished_services, is_release, unproven_services
+from swarmctl.text import printable
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RolloutOptions:
+    """The options that deployments and rollbacks share. ``timeout`` is in seconds; 0 is none."""
+
+    timeout: float
+    with_registry_auth: bool
+
+
+class Reporter:
+    """Prints the reports of a stack, each warning once. ``goal`` is what its errors prevent."""
+
+    def __init__(self, goal: str) -> None:
+        self._goal = goal
+        self._warned: set[str] = set()
+
+    def print(self, stack: Stack) -> None:
+        """Print the warnings that are new, and raise PreconditionError if there are errors."""
+        for warning in stack.report.warnings:
+            if warning not in self._warned:
+                self._warned.add(warning)
+                print_warning(warning)
+        for error in dict.fromkeys(stack.report.errors):
+            print_error(error)
+        if stack.report.errors:
+            raise PreconditionError(f"{stack.name} cannot be {self._goal}; no service was changed")
+
+
+class Change:
+    """The steps from a cluster's state to a stack.
+
+    What the managers would refuse is added to the stack's report.
+    """
+
+    def __init__(self, api: Api, client: Client, stack: Stack, cluster: ClusterState) -> None:
+        self._api = api
+        self._client = client
+        self._stack = stack
+        self._cluster = cluster
+        self._read_state = partial(read_state, api, client, stack.name)
+        self._steps = plan(stack, cluster)
+        validate(client, stack, cluster, self._steps)
+
+    def print_plan(self) -> None:
+        for line in describe(self._stack, self._cluster, self._steps):
+            click.echo(printable(line))
+
+    def carry_out(
+        self,
+        lock: ProjectLock,
+        options: RolloutOptions,
+        commit: Callable[[], str],
+        *,
+        prepare: Callable[[], None] = lambda: None,
+        restores: int = 0,
+        restored: ReleaseContent | None = None,
+    ) -> None:
+        """Change the services, wait for them, and remove what they no longer need.
+
+        Args:
+            lock: the project's lock. Its releases are brought up to date.
+            options: the user's options.
+            commit: returns the Git commit for the release's record.
+            prepare: runs after the networks and files are created, and before the services are.
+            restores: for a rollback, the number of the deployment whose specs it restores.
+            restored: those specs.
+
+        Raises:
+            SwarmError: a service has failed, or the time is up.
+        """
+        lock.check()
+        unproven = unproven_services(self._cluster, lock.releases)
+        with contextlib.ExitStack() as release:
+            if restores or is_release(self._stack, self._cluster, lock.releases):
+                request = BeginReleaseRequest(
+                    commit=commit(),
+                    restores=restores,
+                    content=self._content(lock, restored),
+                    finished_services=finished_services(self._cluster),
+                )
+                release.enter_context(recording(self._client, lock, request))
+            create_prerequisites(self._api, self._stack, self._cluster)
+            prepare()
+            self._roll_out(lock, options, unproven)
+        self._clean_up(lock)
+
+    def _content(self, lock: ProjectLock, earlier: ReleaseContent | None) -> ReleaseContent:
+        if earlier is None and lock.releases and self._stack.orphans(self._cluster):
+            earlier = read_content(self._client, lock.project, lock.releases[-1].number)
+        return content_of(self._stack, self._cluster, earlier or ReleaseContent())
+
+    def _roll_out(self, lock: ProjectLock, options: RolloutOptions, unproven: set[str]) -> None:
+        submitter = Submitter(
+            api=self._api,
+            client=self._client,
+            stack=self._stack,
+            read_state=self._read_state,
+            with_registry_auth=options.with_registry_auth,
+            check_lock=lock.check,
+            unproven=unproven,
+        )
+        Rollout(api=self._api, submitter=submitter, steps=self._steps).run(options.timeout)
+        if self._stack.prunes and (orphans := self._stack.orphans(self._cluster)):
+            lock.check()
+            remove_services(self._api, self._cluster, orphans)
+            submitter.limit_rollbacks()
+
+    def _clean_up(self, lock: ProjectLock) -> None:
+        try:
+            lock.check()
+            cluster = self._read_state()
+            remove_first_pins(self._api, self._steps, cluster)
+            for file in obsolete_files(self._stack, cluster, lock.releases):
+                self._api.call("DELETE", path(f"{file.kind}s", cluster.files[file].id))
+        except SwarmError as error:
+            print_warning(f"the next deployment will finish cleaning up: {error}")
