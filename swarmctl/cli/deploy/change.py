@@ -14,6 +14,7 @@ from swarm.client import Client
 from swarm.errors import PreconditionError, SwarmError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.lock import ProjectLock
+from swarmctl.cli.deploy.old_images import free_old_images
 from swarmctl.cli.deploy.release import read_content, recording
 from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.state import read_state
@@ -111,6 +112,7 @@ class Change:
                     content=self._content(lock, restored),
                     finished_services=finished_services(self._cluster),
                 )
+                release.push(partial(self._free_images, lock))  # once the outcome is recorded
                 release.enter_context(recording(self._client, lock, request))
             create_prerequisites(self._api, self._stack, self._cluster)
             prepare()
@@ -137,6 +139,12 @@ class Change:
             lock.check()
             remove_services(self._api, self._cluster, orphans)
             submitter.limit_rollbacks()
+
+    def _free_images(
+        self, lock: ProjectLock, error: type[BaseException] | None, *_: object
+    ) -> None:
+        if not lock.why_unrecorded and error is not KeyboardInterrupt:
+            free_old_images(self._api, self._client, lock.project)
 
     def _clean_up(self, lock: ProjectLock) -> None:
         try:

@@ -77,9 +77,7 @@ def recording(client: Client, lock: ProjectLock, request: pb.BeginReleaseRequest
     click.echo(f"{lock.project}: release {lock.releases[-1].number}", err=True)
     try:
         yield
-    except KeyboardInterrupt:
-        raise  # Releasing the lock records that.
-    except Exception:
+    except Exception:  # After Ctrl-C, releasing the lock records the outcome.
         _end(client, lock, pb.RELEASE_OUTCOME_FAILED)
         raise
     _end(client, lock, pb.RELEASE_OUTCOME_SUCCEEDED)

@@ -123,7 +123,7 @@ def connectivity(client: Client, outbound: str, form: str) -> int:
 def doctor(
     host: str | None, service: str | None, bundle: Path | None, state_dir: Path, form: str
 ) -> int:
-    """Check this host and its cluster, and suggest how to fix any problems.
+    """Check this host and its cluster, and say how to fix problems.
 
     Run it on a manager to check all nodes. It also works while the daemon is down, and on a host
     that is not part of a swarm yet.

@@ -14,7 +14,7 @@ from swarmctl.cli.tree import swarm
 
 READ_ONLY = (
     "ls|ps|inspect|logs|homes|status|check|suggest|info|doctor|trace|connectivity|flows|endpoints"
-    "|gossip|ui"
+    "|gossip|ui|releases"
 )
 """A regular expression for the last word of the commands that change nothing."""
 
@@ -26,12 +26,16 @@ UNTRIED = {
     "init": "--log --log-cert",
     "restore": "--log --log-cert",
     "update": "--log --log-cert",
-    # They need a registry, a second platform, a slow push, or a second manager with images.
-    "deploy": "--pull --with-registry-auth",
+    # They need a registry, a second platform, a slow push, a second manager with images, or a
+    # failed release, as in tests/lab/test_releases.py.
+    "deploy": "--pull --rollback-on-failure --with-registry-auth",
+    "compose rollback": "--dry-run --project-name --timeout --with-registry-auth",
     "image push": "--platform --quiet",
     "node demote": "--force",
     # It needs a lost node, as in tests/lab/test_node_replace.py.
     "node replace": "--force",
+    # They only select a project; tests/unit/deploy/test_selection.py compares them with Compose.
+    "compose": "--env-file --file --profile --project-directory --project-name",
     # It needs a DNS server.
     "process run": "--dns",
     # It needs a locked manager.

@@ -77,7 +77,7 @@ def test_the_first_screen_has_the_common_commands():
     context = click.Context(swarm, info_name="swarm", terminal_width=78)
     screen = "\n".join(context.get_help().splitlines()[:23])
     assert re.findall(r"(?m)^  (\w+)  ", screen) == [
-        *("deploy", "service", "stack", "network", "node"),
+        *("deploy", "compose", "service", "stack", "network", "node"),
         *("init", "join", "migrate", "doctor", "ui"),
     ]
 
