@@ -225,6 +225,7 @@ async def test_a_fallback_outlasts_a_restart_although_its_check_fails(world, sta
     assign(restarted)
     async with gossiping(restarted):
         assert published(restarted).fallback is (stage is Stage.STARTING)
+        assert published(restarted).service_disabled
 
 
 async def test_a_task_that_still_runs_is_announced_without_a_manager(restarted):
