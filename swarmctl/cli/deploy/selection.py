@@ -83,7 +83,7 @@ class Selection:
         files = list(map(Path, self.files)) or _default_files(directory)
         if not files or not all(file.is_file() for file in files):
             return None
-        keys = []
+        keys: list[str] = []
         for file in files:
             lines = _lines(file)
             if _is_indented(lines):
