@@ -154,7 +154,8 @@ def test_deployments_of_one_project_take_turns(sh, tmp_path):
             refusal = sh("swarm compose rollback --timeout 1s", status=1)
             assert "still being changed by a deployment by alice on" in refusal
             pid = shlex.quote(str(tmp_path / "pid"))
-            second = pool.submit(sh, f"echo $$ > {pid}; RELEASE=2 exec swarm deploy &> {log}", 130)
+            deploy = "env --default-signal=INT RELEASE=2 swarm deploy"
+            second = pool.submit(sh, f"echo $$ > {pid}; exec {deploy} &> {log}", 130)
             eventually(lambda: log.exists() and "waiting for a deployment by" in log.read_text())
             assert outcomes() == ["in progress"]
         finally:
