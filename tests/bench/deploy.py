@@ -110,5 +110,6 @@ def _write_project(directory: Path, *, builds: bool) -> None:
         else:
             service |= {"image": IMAGE, "pull_policy": "never", "environment": {"VERSION": content}}
         services[name] = service
+    services["web"]["command"] = "httpd -f -h /www"  # A deployment waits until it listens.
     services["web"]["ports"] = [f"{8001 if builds else 8000}:80"]
     (directory / "compose.json").write_text(json.dumps({"services": services}))
