@@ -5,4 +5,6 @@
 - ``sites`` runs a project with either command, and ``facts`` collects the reports.
 - ``comparison`` finds the differences, and ``explanations`` says which of them a plan has named.
 - ``shrinking`` reduces a failure to a small project, which then belongs in ``regressions``.
+- ``needs`` draws projects whose services need each other when they start, with the program
+  ``peer.sh``, and ``startups`` checks that they come up.
 """

@@ -17,6 +17,7 @@ _WHO = '#!/bin/sh\nprintf "Content-Type: text/plain\\r\\n\\r\\nanswer=$SERVICE f
 _FILES = (
     # path, mode, owner, and the text unless it is a directory
     ("bin/probe", 0o755, 0, Path(__file__).with_name("probe.sh").read_text()),
+    ("bin/peer", 0o755, 0, Path(__file__).with_name("peer.sh").read_text()),
     ("www/cgi-bin", 0o755, 0, None),
     ("www/cgi-bin/who", 0o755, 0, _WHO),
     ("etc", 0o755, 0, None),
@@ -55,9 +56,18 @@ class Engine:
         self._service_label = service_label
         self._engine = engine
         self.host = engine.host
+        self.starts = defaultdict[str, Counter[str]](Counter)
+        self._connect()
+
+    def restart(self, *flags: str) -> None:
+        """Start the engine after its host has lost power. It must have been closed before that."""
+        self._engine.start(*flags)
+        self._connect()
+
+    def _connect(self) -> None:
+        engine = self._engine
         self.proc = engine.proc
         self.api = connect(engine.socket)
-        self.starts = defaultdict[str, Counter[str]](Counter)
         self.run("ln", "-s", str(engine.socket), "/run/docker.sock")
         filters = {"event": "start", "label": self.project_label}
         self._events = self.api.events(filters=filters, decode=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import tempfile
 from abc import ABC, abstractmethod
@@ -16,6 +17,7 @@ from support.docker.mixed import engine_lab
 from support.projects.engines import Engine
 from support.projects.model import Project, Version
 from swarm.linux import libc
+from swarmctl.lab import hosts, processes
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import destroy_engines, start_engines
 from swarmctl.lab.processes import TIMEOUT_FACTOR
@@ -48,16 +50,37 @@ class Site(ABC):
     def host(self) -> str:
         return self.engines[0].host
 
-    def deploy(self, project: Project, version: Version) -> subprocess.CompletedProcess[str]:
+    def deploy(
+        self, project: Project, version: Version, seconds: int = DEPLOY_SECONDS
+    ) -> subprocess.CompletedProcess[str]:
         directory = self.directory / project.name
         project.write(version, directory, self.image)
         for engine in self.engines:
             engine.starts.pop(project.name, None)
-        command = self._command(f"--file={directory}/compose.yaml")
-        return self.lab.run(self.host, *command, timeout=2 * DEPLOY_SECONDS)
+        command = self._command(f"--file={directory}/compose.yaml", seconds)
+        return self.lab.run(self.host, *command, timeout=2 * seconds)
+
+    def reboot(self) -> None:
+        """Cut the power of all hosts, and start their engines. Only their disks stay."""
+        state = self.lab.state
+        for engine in self.engines:
+            engine.close()
+            state.engine_socket(engine.host).unlink()  # Otherwise, its containers would be removed.
+        for engine in self.engines:
+            processes.kill_all(state, engine.host)
+        for engine in self.engines:
+            with tempfile.TemporaryDirectory() as keep:
+                folder = state.state_dir(engine.host)
+                disk = shutil.move(folder, keep) if folder.exists() else None
+                hosts.remove_host(state, engine.host)
+                hosts.create_host(state, state.require(engine.host))
+                if disk:
+                    shutil.rmtree(folder, ignore_errors=True)
+                    shutil.move(disk, folder)
+            engine.restart(*_CHEAP_STORAGE)
 
     @abstractmethod
-    def _command(self, file_option: str) -> list[str]: ...
+    def _command(self, file_option: str, seconds: int) -> list[str]: ...
 
     @abstractmethod
     def starts(self, project: Project, key: str) -> int:
@@ -69,7 +92,7 @@ class Site(ABC):
 
 
 class ComposeSite(Site):
-    def _command(self, file_option: str) -> list[str]:
+    def _command(self, file_option: str, seconds: int) -> list[str]:
         return ["docker-compose", file_option, "up", "--detach", "--remove-orphans"]
 
     def starts(self, project: Project, key: str) -> int:
@@ -85,9 +108,21 @@ class ComposeSite(Site):
 
 
 class SwarmSite(Site):
-    def _command(self, file_option: str) -> list[str]:
-        timeout = f"--timeout={DEPLOY_SECONDS * TIMEOUT_FACTOR:g}s"
+    def _command(self, file_option: str, seconds: int) -> list[str]:
+        timeout = f"--timeout={seconds * TIMEOUT_FACTOR:g}s"
         return ["swarm", "deploy", file_option, "--prune", timeout]
+
+    def reboot(self) -> None:
+        super().reboot()
+        self.hide_projects()
+        for engine in self.engines:
+            self.lab.start(engine.host)
+        self.lab.await_ready(self.host, len(self.engines))
+
+    def hide_projects(self) -> None:
+        """Hide the projects' files from the workers, because a lab's hosts share their files."""
+        for worker in self.engines[1:]:
+            worker.run("mount", "-t", "tmpfs", "tmpfs", str(self.directory.parent))
 
     def starts(self, project: Project, key: str) -> int:
         return sum(engine.starts[project.name][project.swarm_name(key)] for engine in self.engines)
@@ -118,9 +153,6 @@ def two_sites() -> Iterator[tuple[ComposeSite, SwarmSite]]:
         manager.import_images()
         pushed = lab.run("m1", "swarm", "image", "push", "probe")  # once, not for each deployment
         assert pushed.returncode == 0, pushed.stderr
-        # A lab's hosts share their files, but a real worker lacks the project's directory.
-        worker.run("mount", "-t", "tmpfs", "tmpfs", str(directory))
-        yield (
-            ComposeSite(lab, [plain], directory / "compose", "probe"),
-            SwarmSite(lab, [manager, worker], directory / "swarm", pushed.stdout.split()[-1]),
-        )
+        swarm = SwarmSite(lab, [manager, worker], directory / "swarm", pushed.stdout.split()[-1])
+        swarm.hide_projects()
+        yield ComposeSite(lab, [plain], directory / "compose", "probe"), swarm
