@@ -20,10 +20,11 @@ from swarmctl.deploy.specs import is_job
 MIN_PATIENCE: Final = 20.0
 """Seconds without progress after which a service that is not ready may be taken for stuck."""
 
-DEPENDENT_SECONDS: Final = 75.0
-"""Seconds for which a starting service excuses the crashes of a service that it depends on.
+DOUBT_SECONDS: Final = 75.0
+"""Seconds for which a service excuses the crashes of another, if it may not be starting at all.
 
-Either may be waiting for the other, so a broken release must not wait for ever.
+A dependent of the crashing service may only be waiting for it, and a task that runs without
+listening may be a worker. Neither must keep a broken release waiting for ever.
 """
 
 
@@ -128,9 +129,11 @@ class Order:
             # A service that waits for readiness may be released by nothing but the crashing one.
             is_cautious = self._steps[name].start is Start.CAUTIOUS
             return self._could_start(name) if is_cautious else self.is_due(name)
-        if name in self._done or watch.keeps_failing:
+        if watch.keeps_failing:
             return False
+        if name in self._done:
+            return watch.silent_seconds < DOUBT_SECONDS
         if crashing not in self._needs[name]:
             return True
         progress = [self._done_at.get(other, -math.inf) for other in self._needs[name]]
-        return now - max(self._submitted_at[name], *progress) < DEPENDENT_SECONDS
+        return now - max(self._submitted_at[name], *progress) < DOUBT_SECONDS

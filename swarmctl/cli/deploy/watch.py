@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
@@ -23,6 +24,7 @@ from swarm.reports.rollout import (
     most_important,
 )
 from swarm.specs import DEFAULT_MONITOR, RestartPolicy
+from swarm.util.durations import SECOND
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.services.rollouts import (
     check_viable,
@@ -36,6 +38,12 @@ MAX_FAILURES: Final = 4
 
 CRASH_DELAYS: Final = 7
 """For how many restart delays a replica with unlimited attempts may crash in any case."""
+
+_LATE: Final = 2 * SECOND
+"""A task that counts as running this long after it became healthy may not be listening yet.
+
+Nodes wait a little longer than this for a port to open, and then take the task for a worker.
+"""
 
 
 class Watch:
@@ -53,6 +61,7 @@ class Watch:
         text: the service's progress.
         has_started: whether a container of the new version has started.
         is_failing: whether a replica of the new version has failed, and does not run again yet.
+        silent_seconds: the age of the newest running task that may not be listening; else infinite.
         is_ready: whether all its tasks run the new version, or have completed.
         is_done: whether it has also been ready for its monitoring period.
         has_recovered: whether its update is paused, and can now be resumed.
@@ -68,6 +77,7 @@ class Watch:
         self.has_dependencies = True
         self.has_started = False
         self.is_failing = False
+        self.silent_seconds = math.inf
         self.has_recovered = False
         self.text = ""
         self.is_ready = False
@@ -134,6 +144,7 @@ class Watch:
         self.suspect = _find_suspect(report)
         self.has_started |= any(map(_has_started, report.slots))
         self.is_failing = report.last_failure is not None
+        self.silent_seconds = _silent_seconds(report)
         if self._is_ahead and any(map(_has_run_in_vain, report.slots)):
             self._second_start = copy.deepcopy(spec)
             template = self._second_start["TaskTemplate"]
@@ -213,6 +224,12 @@ def _has_started(slot: SlotReport) -> bool:
 
 def _has_run_in_vain(slot: SlotReport) -> bool:
     return slot.phase is SlotPhase.GIVEN_UP and _has_run(slot.task)
+
+
+def _silent_seconds(report: RolloutReport) -> float:
+    running = [slot.task for slot in report.slots if slot.task and slot.phase is SlotPhase.RUNNING]
+    late = [task for task in running if task.time - (task.status.healthy_at or task.time) >= _LATE]
+    return min(((report.time - task.time) / SECOND for task in late), default=math.inf)
 
 
 def _may_recover(report: RolloutReport) -> bool:

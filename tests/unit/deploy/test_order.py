@@ -12,9 +12,9 @@ from swarm.api import codec
 from swarm.errors import PreconditionError
 from swarm.model import TaskState
 from swarmctl.cli.deploy import rollout, watch
-from swarmctl.cli.deploy.order import DEPENDENT_SECONDS, MIN_PATIENCE
+from swarmctl.cli.deploy.order import DOUBT_SECONDS, MIN_PATIENCE
 from swarmctl.deploy.model import ClusterState, Stack, StackService
-from swarmctl.deploy.plan import plan
+from swarmctl.deploy.plan import Action, plan
 
 PLAIN = {"condition": "service_started"}
 HEALTHY = {"condition": "service_healthy"}
@@ -101,6 +101,8 @@ class Site:
 
     def submit(self, step):
         spec = self._specs[step.service.name]
+        if step.action is Action.KEEP:
+            return True
         if step.service.name in self.world.store.view.services:
             self.world.update(step.service.name, lambda _: spec)
         else:
@@ -278,13 +280,13 @@ def test_a_crashing_service_waits_for_its_slow_dependent(site):
         (PLAIN, Program(), {"mode": "job"}, 50),
         (PLAIN, Program(), {}, 60),
         (PLAIN, Program(server="app", exits=True), {}, 60),
-        (PLAIN, Program(server="app"), {}, DEPENDENT_SECONDS + 10),
-        (PLAIN, Program(server="app"), FRAGILE[0], MIN_PATIENCE + DEPENDENT_SECONDS + 10),
+        (PLAIN, Program(server="app"), {}, DOUBT_SECONDS + 10),
+        (PLAIN, Program(server="app"), FRAGILE[0], MIN_PATIENCE + DOUBT_SECONDS + 10),
         (
             PLAIN,
             Program(server="app", exits=True),
             FRAGILE[0],
-            MIN_PATIENCE + DEPENDENT_SECONDS + 10,
+            MIN_PATIENCE + DOUBT_SECONDS + 10,
         ),
     ],
 )
@@ -294,6 +296,19 @@ def test_dependents_do_not_prolong_a_broken_release(site, entry, program, settin
     with pytest.raises(PreconditionError, match=r"^app: a replica has stopped"):
         site.deploy()
     assert site.seconds < limit
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_task_that_does_not_listen_may_be_starting_for_a_while(site, is_new):
+    site.add("db", behaviour="listens late")
+    if not is_new:
+        site.deploy()
+        site.world.run(DOUBT_SECONDS)
+    site.add("app", Program(name="nobody", exits=True))
+    with pytest.raises(PreconditionError, match=r"^app: a replica has stopped"):
+        site.deploy()
+    assert (site.seconds > DOUBT_SECONDS) is is_new
+    assert site.seconds < DOUBT_SECONDS + 20
 
 
 def test_a_broken_release_names_the_cause_and_not_its_dependent(site):
