@@ -92,6 +92,14 @@ volumes:
   state: {}
   run: {driver_opts: {type: tmpfs, device: tmpfs, o: "size=${RELEASE}m"}}
 """
+CIRCLE = """
+x-busybox: &busybox
+  {image: busybox, pull_policy: never, init: true, restart: always, command: httpd -f -h /etc,
+   deploy: {update_config: {monitor: 100ms}, placement: {constraints: [node.role==manager]}}}
+services:
+  front: {<<: *busybox, healthcheck: {test: wget -qO- http://filter/hosts, interval: 1s}}
+  filter: {<<: *busybox, depends_on: [front]}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -177,6 +185,12 @@ def test_the_plan_knows_the_health_check_of_a_pushed_image(hosts, tmp_path):
     assert hosts.docker("m1", "info", "--format={{.Swarm.Error}}") == ""
 
 
+def test_a_service_may_need_its_dependent_to_become_healthy(hosts, tmp_path):
+    (tmp_path / "compose.yaml").write_text(CIRCLE)
+    run(hosts, tmp_path, "swarm deploy -p circle --timeout 2m")
+    hosts.docker("m1", "service", "rm", "circle_front", "circle_filter")
+
+
 @pytest.mark.release
 def test_a_project_keeps_what_it_assumes_of_one_host(hosts, tmp_path):
     (tmp_path / "compose.yaml").write_text(ASSUMING)
@@ -247,3 +261,15 @@ def test_a_failed_deployment_shows_the_output_of_the_health_check(hosts, tmp_pat
     (tmp_path / "compose.yaml").write_text(FAILING + strict + check)
     failure = run(hosts, tmp_path, "COMMAND='sleep 1000' swarm deploy -p ill", status=1)
     assert "unhealthy container no database" in failure
+
+
+@pytest.mark.release
+def test_a_task_that_never_becomes_healthy_has_a_log(hosts, tmp_path):
+    (tmp_path / "compose.yaml").write_text(FAILING + "    healthcheck: {test: exit 1}\n")
+    deploy = "COMMAND='echo wrong password; sleep 1000' swarm deploy -p slow --timeout 20s"
+    assert "log lines: wrong password" in run(hosts, tmp_path, deploy, status=1)
+    task = hosts.docker("m1", "service", "ps", "-q", "slow_app")
+    for target in ("slow_app", task):
+        assert "wrong password" in hosts.docker("m1", "service", "logs", target)
+    follow = "grep -m1 password <(timeout 20 swarm service logs -f slow_app 2>/dev/null)"
+    assert "wrong password" in run(hosts, tmp_path, follow)

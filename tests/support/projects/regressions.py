@@ -1,10 +1,11 @@
-"""Small projects in which ``swarm deploy`` once differed from Compose without saying so."""
+"""Small projects that once differed silently from Compose, or did not start."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from support.projects.model import Case
+from support.projects.model import Case, Version
+from support.projects.needs import COMPLETED, HEALTHY, SLOW_SECONDS, STARTED, project, service
 
 _JOB = {"command": ["exit", "0"]}
 _AFTER_JOB = {"depends_on": {"job": {"condition": "service_completed_successfully"}}}
@@ -63,4 +64,30 @@ REGRESSIONS: dict[str, Case] = {
             "x-files": {"file": {"owner": 1000}},
         }
     ],
+}
+
+_SLOW = {"SECONDS_TO_START": SLOW_SECONDS + 15}
+
+STARTUPS: dict[str, Version] = {
+    "cluster": project(one=service(check="0s", PEER="two"), two=service(check="0s", PEER="one")),
+    "name of a dependent": project(
+        front=service(check="3m", RESOLVES="filter"), filter=service(after={"front": STARTED})
+    ),
+    "name of a dependent that is not restarted": project(
+        front=service(check="0s", RESOLVES="filter"),
+        filter=service(restart="no", after={"front": STARTED}),
+    ),
+    "slow database": project(
+        db=service(check="3m", **_SLOW),
+        app=service(after={"db": HEALTHY}),
+        proxy=service(RESOLVES="app", MISSING="exit"),
+    ),
+    "slow migration": project(
+        migrate=service(restart=None, finishes=True, **_SLOW),
+        app=service(after={"migrate": COMPLETED}),
+        proxy=service(CALLS="app", MISSING="exit"),
+    ),
+    "slow server without a health check": project(
+        db=service(**_SLOW), app=service(after={"db": STARTED}, CALLS="db", MISSING="exit")
+    ),
 }

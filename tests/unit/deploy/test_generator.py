@@ -1,11 +1,13 @@
 """The parts of the comparison with Compose that need no engine."""
 
 import pytest
+from support.projects import needs
 from support.projects.explanations import Difference, Plan, is_named
 from support.projects.generator import generate
 from support.projects.model import VIRTUAL, Project
 from support.projects.settings import NOT_GENERATED
 from support.projects.shrinking import shrink
+from support.projects.startups import Startup, Verdict
 
 from swarmctl.deploy.keys import SUPPORTED
 
@@ -66,3 +68,26 @@ def test_shrinking_ends_at_its_limit():
     tried = []
     assert shrink(generate(1), tried.append, max_trials=5) == generate(1)
     assert len(tried) == 5
+
+
+def test_the_start_up_seeds_cover_every_kind_of_need():
+    seen = set()
+    for seed in range(100):
+        version = needs.generate(seed)
+        assert needs.generate(seed) == version
+        for key, service in version["services"].items():
+            variables = service["environment"]
+            seen |= {*variables, variables["SECONDS_TO_START"], service.get("restart")}
+            for other, entry in service["depends_on"].items():
+                seen.add(entry["condition"])
+                if key in version["services"][other]["environment"].values():
+                    seen.add("needs its dependent")
+    assert seen >= {"RESOLVES", "CALLS", "PEER", "MISSING", str(needs.SLOW_SECONDS), "no", None}
+    assert seen >= {needs.STARTED, needs.HEALTHY, needs.COMPLETED, "needs its dependent"}
+
+
+def test_a_project_that_does_not_come_up_is_a_fault_if_compose_gets_further():
+    stages = [Startup(problem="down"), Startup(is_up=True, problem="down"), Startup(is_up=True)]
+    for here, swarm in enumerate(stages):
+        for there, compose in enumerate(stages):
+            assert Verdict(swarm, compose).is_fault is (there > here)
