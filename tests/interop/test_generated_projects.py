@@ -70,7 +70,7 @@ def test_projects_that_once_did_not_start_come_up(sites):
 
 def test_generated_projects_come_up_as_under_compose(sites):
     command = "make projects ARGS=--only=startups SEEDS=1 FIRST={}"
-    versions = {command.format(seed): needs.generate(seed) for seed in range(startups.BATCH)}
+    versions = {command.format(seed): needs.generate(seed) for seed in range(BLOCK)}
     verdicts = startups.compare(*sites, versions)
     faults = [f"{name}: {verdict}" for name, verdict in verdicts.items() if verdict.is_fault]
     assert not faults, "\n\n".join(faults)

@@ -8,6 +8,7 @@ import subprocess
 import tempfile
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -61,7 +62,7 @@ class Site(ABC):
         return self.lab.run(self.host, *command, timeout=2 * seconds)
 
     def reboot(self) -> None:
-        """Cut the power of all hosts, and start their engines. Only their disks stay."""
+        """Cut the power of all hosts, and start them again. Only their disks stay."""
         state = self.lab.state
         for engine in self.engines:
             engine.close()
@@ -77,7 +78,12 @@ class Site(ABC):
                 if disk:
                     shutil.rmtree(folder, ignore_errors=True)
                     shutil.move(disk, folder)
-            engine.restart(*_CHEAP_STORAGE)
+        for engine in self.engines:
+            # As under systemd, the network plugin is there before the engine asks for it.
+            if state.require(engine.host).role != "bare":
+                self.lab.start(engine.host)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda engine: engine.restart(*_CHEAP_STORAGE), self.engines))
 
     @abstractmethod
     def _command(self, file_option: str, seconds: int) -> list[str]: ...
@@ -115,8 +121,6 @@ class SwarmSite(Site):
     def reboot(self) -> None:
         super().reboot()
         self.hide_projects()
-        for engine in self.engines:
-            self.lab.start(engine.host)
         self.lab.await_ready(self.host, len(self.engines))
 
     def hide_projects(self) -> None:

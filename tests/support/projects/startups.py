@@ -21,10 +21,10 @@ from support.projects.needs import finishes, survives_reboot
 from support.projects.sites import Site
 from swarmctl.lab.processes import TIMEOUT_FACTOR
 
-BATCH = 34
+BATCH = 50
 """Projects that share a reboot."""
 
-AT_ONCE = 17
+AT_ONCE = 25
 """Deployments that run at the same time. They mostly wait."""
 
 START_SECONDS = 240
@@ -100,6 +100,7 @@ def start(site: Site, versions: Mapping[str, Version]) -> dict[str, Startup]:
             for name in working():
                 results[name].is_up = True
                 results[name].was_rebooted = survives_reboot(versions[name])
+            print(f"{len(working())} of {len(versions)} projects are up on {site.host}", flush=True)  # noqa: T201
             if rebooted := [name for name in results if results[name].was_rebooted]:
                 list(
                     pool.map(
