@@ -10,7 +10,7 @@ from support.managers.scheduling.simulated_swarm import running_world
 
 from swarm.api import codec
 from swarm.errors import PreconditionError
-from swarm.model import TaskState
+from swarm.model import ServiceSpec, TaskState
 from swarmctl.cli.deploy import rollout, watch
 from swarmctl.cli.deploy.order import DOUBT_SECONDS, MIN_PATIENCE
 from swarmctl.deploy.model import ClusterState, Stack, StackService
@@ -67,11 +67,11 @@ class Site:
         self._services, self._specs = {}, {}
 
     def add(self, name, program=None, after=(), start_period=0, **settings):
-        self._specs[name] = self.world.spec(name, **settings)
-        spec = codec.encode(self._specs[name])
+        spec = codec.encode(self.world.spec(name, **settings))
         spec.task.container.healthcheck.interval.seconds = 1
         spec.task.container.healthcheck.start_period.seconds = start_period
         spec.annotations.labels["com.docker.stack.image"] = "app"
+        self._specs[name] = codec.decode(ServiceSpec, spec)
         self._services[name] = StackService(name, spec, dict(after), resumes=True)
         self.agents.programs[name] = program or Program()
 
@@ -191,6 +191,16 @@ def test_an_update_waits_if_it_has_something_to_lose(site, serves, resumes):
     site._services["web"].resumes = resumes
     site.deploy()
     assert (site.starts("web")[0] > 40) is (serves or not resumes)
+
+
+def test_an_unchanged_service_holds_nobody_back(site):
+    site.add("front")
+    site.add("cache", after={"front": PLAIN})
+    site.deploy()
+    site.add("front", Program(name="filter"), delay=4)
+    site.add("filter", after={"cache": PLAIN})
+    site.deploy()
+    assert [step.action for step in site.steps] == ["restart", "keep", "create"]
 
 
 @pytest.mark.parametrize("exits", [False, True])
