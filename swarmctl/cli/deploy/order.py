@@ -98,15 +98,14 @@ class Order:
         return any(self._may_help(other, name, now) for other in self._steps.keys() - {name})
 
     def _could_start(self, name: str) -> bool:
-        """Return whether Compose would start a service now, unless it must wait for readiness."""
+        """Return whether Compose would start a service now, and its ports are free."""
         step = self._steps[name]
         if not step.service.waits_for <= self.watches.keys():
             return False
         for other, entry in step.service.dependencies.items():
             is_plain = entry.get("condition", "service_started") == "service_started"
             has_started = other in self.watches and self.watches[other].has_started
-            is_enough = has_started and is_plain and step.start is not Start.WHEN_READY
-            if not is_enough and not self.is_ready(other):
+            if not (is_plain and has_started) and not self.is_ready(other):
                 return False
         return True
 

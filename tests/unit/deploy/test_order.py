@@ -173,6 +173,31 @@ def test_it_also_waits_for_indirect_dependencies(site, settings):
     assert site.starts("pool")[0] < 15 < site.starts("seed")[0]
 
 
+def test_a_job_waits_even_for_dependencies_that_seem_stuck(site):
+    site.add("db", Program(seconds=40))
+    site.add("pool", after={"db": PLAIN})
+    site.add("migrate", after={"pool": PLAIN}, mode="job")
+    site.deploy()
+    assert site.starts("migrate")[0] > 40
+
+
+def test_a_service_without_a_container_is_not_stuck(site):
+    site.add("db", gpus=2)
+    site.add("api", Program(server="db"))
+    site.add("seed", after={"api": PLAIN}, condition="none")
+    with pytest.raises(PreconditionError, match=r"not ready after 80s"):
+        site.deploy(timeout=80)
+    assert site.starts("seed")[0] > 40
+
+
+def test_crashes_count_anew_when_another_service_has_come_up(site):
+    site.add("db", Program(seconds=50))
+    site.add("app", Program(name="nobody", exits=True))
+    with pytest.raises(PreconditionError, match=r"^app: a replica has stopped"):
+        site.deploy()
+    assert 85 < site.seconds < 110
+
+
 def test_a_job_is_never_taken_for_stuck_by_its_health_check(site):
     site.add("migrate", Program(seconds=40), mode="job")
     site.add("seed", after={"migrate": PLAIN}, condition="none")
@@ -222,10 +247,10 @@ def test_a_long_start_period_leaves_time_for_the_dependents(site):
 
 def test_a_dependency_is_not_stuck_while_another_service_is_on_its_way(site):
     site.add("db", Program(seconds=50), start_period=60)
-    site.add("api", Program(server="db"))
+    site.add("api", Program(server="db", exits=True), delay=70)
     site.add("seed", after={"api": PLAIN}, condition="none")
     site.deploy()
-    assert site.starts("seed")[0] > 50
+    assert site.starts("seed")[0] > 70
 
 
 @pytest.mark.parametrize("settings", FRAGILE[:2])
