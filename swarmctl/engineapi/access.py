@@ -17,7 +17,7 @@ from swarmctl.engineapi.transport.responses import JSON_STREAM_TYPES
 _PATHS: Final = """
     /_ping /version /info /events /system/df
     /nodes /nodes/NAME /services /services/NAME /services/NAME/logs /services/NAME/rollout
-    /tasks /tasks/NAME /tasks/NAME/logs
+    /tasks /tasks/NAME /tasks/NAME/logs /logs
     /secrets /secrets/NAME /configs /configs/NAME /networks /networks/NAME /volumes /volumes/NAME
     /containers/json /containers/NAME/json /containers/NAME/logs /containers/NAME/stats
     /images/json /images/IMAGE/json /images/IMAGE/history

@@ -83,6 +83,7 @@ ROUTES: Final[dict[tuple[str, str], Handler]] = {
     ("GET", "/tasks"): services.list_tasks,
     ("GET", "/tasks/{name}"): services.inspect_task,
     ("GET", "/tasks/{name}/logs"): logs.task_logs,
+    ("GET", "/logs"): logs.merged_logs,
     ("GET", "/secrets"): secrets_configs.list_,
     ("GET", "/secrets/{name}"): secrets_configs.inspect,
     ("POST", "/secrets/create"): secrets_configs.create_secret,

@@ -1,4 +1,4 @@
-"""Handlers for ``/services/ID/logs`` and ``/tasks/ID/logs``."""
+"""Handlers for ``/services/ID/logs``, ``/tasks/ID/logs`` and ``/logs``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Final
 from urllib.parse import quote_plus
 
 from swarm.api.docker.swarmkit import logbroker_pb2 as pb
-from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.frames import error_frame, frame
 from swarm.docker.times import format_second
 from swarm.util.durations import SECOND
@@ -26,15 +25,25 @@ _FRAMES_SINCE: Final = (1, 42)
 
 async def service_logs(call: Call) -> StreamResponse:
     service = await call.daemon.services.find(call.name)
-    return await _logs(call, service.spec.task, pb.LogSelector(service_ids=[service.id]))
+    return await _logs(
+        call, pb.LogSelector(service_ids=[service.id]), tty=service.spec.task.container.tty
+    )
 
 
 async def task_logs(call: Call) -> StreamResponse:
     task = await call.daemon.tasks.find(call.name)
-    return await _logs(call, task.spec, pb.LogSelector(task_ids=[task.id]))
+    return await _logs(call, pb.LogSelector(task_ids=[task.id]), tty=task.spec.container.tty)
 
 
-async def _logs(call: Call, spec: specs_pb2.TaskSpec, selector: pb.LogSelector) -> StreamResponse:
+async def merged_logs(call: Call) -> StreamResponse:
+    """Stream the logs of the services with some IDs, always in frames. Docker lacks this route."""
+    ids = call.filters(("service",)).get("service", ())
+    if not ids or not all(text.isascii() for text in ids):
+        raise RefusedError(400, "the filter 'service' must list the IDs of services")
+    return await _logs(call, pb.LogSelector(service_ids=ids), tty=False)
+
+
+async def _logs(call: Call, selector: pb.LogSelector, *, tty: bool) -> StreamResponse:
     streams = [number for number, name in _STREAMS.items() if call.flag(name)]
     if not streams:
         raise RefusedError(400, "must specify at least one of 'stdout' or 'stderr'")
@@ -44,7 +53,6 @@ async def _logs(call: Call, spec: specs_pb2.TaskSpec, selector: pb.LogSelector) 
     options.since.FromNanoseconds(_nanoseconds(call.query.get("since") or "0"))
     timestamps = call.flag("timestamps")
     details = call.flag("details")
-    tty = spec.container.tty
     content_type = "application/vnd.docker.raw-stream"
     if not tty and call.version >= _FRAMES_SINCE:
         content_type = "application/vnd.docker.multiplexed-stream"

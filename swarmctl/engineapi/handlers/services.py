@@ -22,6 +22,7 @@ from swarmctl.engineapi.specs.checks import add_stack_problems, rule_warnings, t
 from swarmctl.engineapi.specs.compat_images import constrain_for_older_managers
 from swarmctl.engineapi.specs.kept_labels import keep_protection
 from swarmctl.engineapi.specs.names import random_name, unused_name
+from swarmctl.engineapi.specs.releases import release_numbers
 from swarmctl.engineapi.specs.rollbacks import note_removal, note_submission, rollback_warnings
 from swarmctl.engineapi.specs.service_specs import drop_default_update, restore_unchanged
 from swarmctl.engineapi.specs.sticky import is_deployment, protect_data
@@ -186,10 +187,17 @@ async def list_tasks(call: Call) -> Response:
     )
     tasks = await _tasks_of(call, filters.get("service", []), filters.get("node", []), wanted)
     await add_stack_problems(call, filters.get("label", ()), tasks)
-    shown = map(_as_on_docker, tasks)
-    return answer_list(
-        to_text(task) for task in shown if not states or task.desired_state in states
-    )
+    shown = [
+        task for task in map(_as_on_docker, tasks) if not states or task.desired_state in states
+    ]
+    texts: Iterable[str] = map(to_text, shown)
+    if project := call.query.get("releasesOf"):  # Docker lacks this parameter.
+        numbers = await release_numbers(call, project, shown)
+        texts = (
+            f'{text[:-1]},"Release":{json.dumps(number)}}}'
+            for text, number in zip(texts, numbers, strict=True)
+        )
+    return answer_list(texts)
 
 
 async def inspect_task(call: Call) -> Response:

@@ -28,6 +28,7 @@ from swarm.api.overswarm.v1 import events_pb2, local_pb2
 from swarm.api.overswarm.v1.events_pb2_grpc import EventsStub
 from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.networks_pb2_grpc import NetworksStub
+from swarm.api.overswarm.v1.releases_pb2_grpc import ReleasesStub
 from swarm.api.overswarm.v1.rollouts_pb2_grpc import RolloutsStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
 from swarm.contract import DAEMON_READ_SOCKET, MANAGER_READ_SOCKET, MANAGER_ROLE_FILE, OPTIONAL_KEY
@@ -78,6 +79,7 @@ class Daemon:
         self.ca = CAStub(manager)
         self.certificates = ClientCertificatesStub(manager)
         self.network_status = NetworksStub(manager)
+        self.releases = ReleasesStub(manager)
         self.rollouts = RolloutsStub(manager)
         self.control = control = ControlStub(manager)
         self.nodes = Catalog(

@@ -25,7 +25,7 @@ ALLOWED = {
     *("/networks/{name}", "/volumes/{name}", "/services/{name}/logs", "/tasks/{name}/logs"),
     *("/containers/json", "/containers/{name}/json", "/containers/{name}/logs"),
     *("/containers/{name}/stats", "/images/json", "/images/{name}/json", "/images/{name}/history"),
-    "/services/{name}/rollout",
+    *("/services/{name}/rollout", "/logs"),
 }
 
 
