@@ -271,6 +271,9 @@ PREDEFINED_LABEL: Final = "com.docker.swarm.predefined"
 TASK_LABEL: Final = "com.docker.swarm.task.id"
 """Label of the containers that belong to service tasks."""
 
+STACK_LABEL: Final = "com.docker.stack.namespace"
+"""Label that holds the name of an object's stack."""
+
 PROJECT_LABEL: Final = "com.docker.compose.project"
 """Label that names the Compose project to which an object belongs."""
 

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, TypeVar
 
+from swarm.contract import STACK_LABEL as STACK_LABEL  # noqa: PLC0414
 from swarm.errors import InvalidArgumentError
 from swarm.settings.label_intent import intended_label
 from swarm.util.ip import IPAddress, IPNetwork
@@ -27,7 +28,6 @@ from swarm.util.ip import IPAddress, IPNetwork
 MODE: Final = "overswarm.policy"
 ALLOW: Final = "overswarm.allow"
 OUTBOUND: Final = "overswarm.outbound"
-STACK_LABEL: Final = "com.docker.stack.namespace"
 
 MAX_RULES: Final = 64
 """Maximum number of policy rules in one label."""

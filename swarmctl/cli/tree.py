@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 
 from swarmctl.cli.api import Api
+from swarmctl.cli.compose.alternatives import instead_of_flag
 from swarmctl.cli.containers import group as process
 from swarmctl.cli.parsing.groups import Group
 from swarmctl.cli.parsing.options import flag, option
@@ -221,6 +222,26 @@ def _usage_hint(error: click.UsageError) -> str:
     return hint
 
 
+def _usage_message(error: click.UsageError) -> str:
+    message = error.format_message()
+    if not message.endswith((".", "?", "?)")):
+        message += "."
+    return message + (_docker_hint(error) or _usage_hint(error))
+
+
+def _is_of_compose(error: click.UsageError) -> bool:
+    """Return whether an error concerns ``swarm compose``, which has Compose's exit statuses."""
+    return error.ctx is not None and error.ctx.command_path.split()[1:2] == ["compose"]
+
+
+def _compose_advice(error: click.UsageError) -> str:
+    """Return what to use in place of a flag that only Docker Compose has."""
+    if not (isinstance(error, click.NoSuchOption) and error.ctx and _is_of_compose(error)):
+        return ""
+    advice = instead_of_flag(error.ctx.command.name or "", error.option_name)
+    return advice and f"'{error.ctx.command_path}' has no {error.option_name}: {advice}"
+
+
 def call(arguments: list[str]) -> int:
     """Run a command and return its exit code. Errors other than click's are left to the caller."""
     try:
@@ -228,12 +249,8 @@ def call(arguments: list[str]) -> int:
     except click.exceptions.Exit as stop:
         return stop.exit_code
     except click.UsageError as error:
-        message = error.format_message()
-        if not message.endswith((".", "?", "?)")):
-            message += "."
-        hint = _docker_hint(error) or _usage_hint(error)
-        print_error(message + hint)
-        if isinstance(error, click.MissingParameter):
+        print_error(_compose_advice(error) or _usage_message(error))
+        if isinstance(error, click.MissingParameter) or _is_of_compose(error):
             return 1
         if isinstance(error, click.NoSuchOption | click.BadOptionUsage | click.BadParameter):
             return INVALID_FLAG

@@ -196,7 +196,7 @@ def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
             "Replicas": _replicas(service),
             "Image": short_image(_image(service)),
             "Ports": show_ports(
-                _with_addresses(service, service["Endpoint"].get("Ports", ())), "ingress"
+                with_addresses(service, service["Endpoint"].get("Ports", ())), "ingress"
             ),
         }
         for service in by_name
@@ -233,7 +233,7 @@ def list_tasks(
         services = {service["ID"]: service for service in listed}
         for task in publishing:
             if task["ServiceID"] in services:
-                _with_addresses(services[task["ServiceID"]], task["Status"]["PortStatus"]["Ports"])
+                with_addresses(services[task["ServiceID"]], task["Status"]["PortStatus"]["Ports"])
     if options.quiet and not compat_output.is_selected():  # Like docker, print full IDs.
         options = ListOptions(options.filters, options.form, no_trunc=True, quiet=True)
     print_tasks(tasks, {node["ID"]: hostname(node) for node in nodes}, options, resolve=resolve)
@@ -248,7 +248,7 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
         own_tasks = [task for task in tasks if task["ServiceID"] == service["ID"]]
         # Docker does not have this field.
         service["Endpoint"]["SourceAddress"] = source_address(service, own_tasks, nodes)
-        _with_addresses(service, service["Endpoint"].get("Ports", ()))
+        with_addresses(service, service["Endpoint"].get("Ports", ()))
         if placement := service["Spec"]["TaskTemplate"].get("Placement"):
             # The API omits a zero, but scripts expect this command to print it.
             placement.setdefault("MaxReplicas", 0)
@@ -262,7 +262,7 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
         _print_pretty(service, lambda network_id: networks.get(network_id, network_id))
 
 
-def _with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[Row]:
+def with_addresses(service: Row, ports: Sequence[dict[str, Any]]) -> Sequence[Row]:
     """Add ``Addresses`` and ``Clients`` to the ports that the service's labels restrict."""
     spec = service["Spec"]
     prefixes = ("overswarm.publish", "overswarm.clients")

@@ -5,31 +5,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from swarm.contract import STACK_LABEL
 from swarm.errors import NotFoundError
-from swarm.settings.compose import CONTAINER_NAME
 from swarmctl.cli.api import Api, path
+from swarmctl.cli.stacks import by_project
 from swarmctl.text import listed
 
 if TYPE_CHECKING:
     from swarm.docker.convert import Json
 
-STACK_LABEL = "com.docker.stack.namespace"
-
 
 def project_services(api: Api, project: str) -> dict[str, Json]:
     """Return the services of a project or any other stack by their short names, in that order."""
     services = api.get(path("services", filters={"label": [f"{STACK_LABEL}={project}"]}))
-    by_name = {short_name(service["Spec"], project): service for service in services}
+    by_name = by_project(services).get(project, {})
     return {name: by_name[name] for name in sorted(by_name)}
-
-
-def short_name(spec: Json, project: str) -> str:
-    """Return a service's name in its Compose file."""
-    name: str = spec["Name"]
-    container_name: str = spec.get("Labels", {}).get(CONTAINER_NAME, "")
-    if container_name.startswith(f"{project}-"):  # The service's own name may be shortened.
-        return container_name.removeprefix(f"{project}-")
-    return name.removeprefix(f"{project}_")
 
 
 def select_services(services: dict[str, Json], names: Sequence[str]) -> dict[str, Json]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from swarm.errors import HostError
-from swarmctl.cli.compose.group import project_option, selected_project
+from swarmctl.cli.compose.group import complete_releases, project_option, selected_project
 from swarmctl.cli.parsing.options import DURATION, FORMAT_HELP, flag, option
 from swarmctl.cli.printing.output import Row, print_list, since
 
@@ -48,7 +48,9 @@ def releases(ctx: click.Context, /, project_name: str, form: str, quiet: bool) -
 
 
 @click.command()
-@click.argument("number", type=click.IntRange(min=1), required=False)
+@click.argument(
+    "number", type=click.IntRange(min=1), required=False, shell_complete=complete_releases
+)
 @project_option
 @flag("--dry-run", "Print the plan, and change nothing")
 @flag("--with-registry-auth", "Send registry credentials to the nodes")

@@ -5,8 +5,7 @@ from __future__ import annotations
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,10 +13,10 @@ import click
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.client import CALL_TIMEOUT, Client, CommandNotStartedError
-from swarm.errors import SwarmError
+from swarm.client import CALL_TIMEOUT, Client
 from swarmctl.cli.containers.image_hint import looks_like_image, warn_about_image
-from swarmctl.cli.containers.stream import run_stream, terminal_size
+from swarmctl.cli.containers.service_hint import pointing_to_services, service_hint
+from swarmctl.cli.containers.stream import exit_code_125, run_stream, terminal_size
 from swarmctl.cli.parsing.groups import for_each
 from swarmctl.cli.parsing.inputs import environment
 from swarmctl.cli.parsing.options import (
@@ -65,22 +64,6 @@ _tty_option = flag("-t, --tty", "Allocate a pseudo-TTY")
 _containers_argument = click.argument("containers", metavar="CONTAINER...", nargs=-1, required=True)
 
 
-class _DaemonError(SwarmError):
-    """A daemon failure in ``run`` or ``exec``, as opposed to a failure of the user's command."""
-
-    exit_code = 125
-
-
-@contextmanager
-def exit_code_125() -> Iterator[None]:
-    try:
-        yield
-    except CommandNotStartedError:
-        raise
-    except SwarmError as error:
-        raise _DaemonError(str(error)) from error
-
-
 @click.command(context_settings={"allow_interspersed_args": False})
 @flag("-d, --detach", "Run container in background and print container ID")
 @option("--name", "Assign a name to the container")
@@ -122,7 +105,10 @@ def run(client: Client, argv: tuple[str, ...], **flags: Any) -> int:
     volumes = (text.split(":") for text in flags["volume"] if ":" in text)  # validated later
     sources = {target: source for source, target, *_ in volumes}
     if looks_like_image(argv[0], env=env, workdir=flags["workdir"], mounts=sources):
-        warn_about_image(argv[0], "docker run", argv)
+        if hint := service_hint(argv[0], "run"):
+            print_warning(hint)
+        else:
+            warn_about_image(argv[0], "docker run", argv)
     if flags["label"]:
         from swarmctl.warnings.label_warnings import ignored_container_labels  # slow to import
 
@@ -246,10 +232,11 @@ def exec_(
         rows=rows,
         columns=columns,
     )
-    return run_stream(client.local.ExecContainer, first)
+    with pointing_to_services(container, "exec"):
+        return run_stream(client.local.ExecContainer, first)
 
 
-@click.command()
+@click.command(context_settings={"allow_extra_args": True})
 @flag("-a, --all, show_all", "Show all containers (default shows just running)")
 @list_options(
     "id", "label", "name", "network", "status", no_trunc=True, quiet="Only display container IDs"
@@ -257,6 +244,9 @@ def exec_(
 @pass_client
 def ps(client: Client, show_all: bool, options: ListOptions) -> None:
     """List the containers without an image."""
+    ctx = click.get_current_context()
+    if ctx.args:
+        ctx.fail(service_hint(ctx.args[0], "ps") or f"Got unexpected argument ({ctx.args[0]})")
     request = local_pb2.ListContainersRequest(all=show_all or "status" in options.filters)
     rows = [
         _row(container, options)
@@ -320,10 +310,11 @@ def _status(container: local_pb2.Container) -> str:
 def logs(client: Client, container: str, follow: bool) -> None:
     """Fetch the logs of a container."""
     request = local_pb2.LogsContainerRequest(container=container, follow=follow)
-    for part in client.local.LogsContainer(request):
-        output = sys.stdout if part.WhichOneof("kind") == "stdout" else sys.stderr
-        output.buffer.write(part.stdout or part.stderr)
-        output.flush()
+    with pointing_to_services(container, "logs"):
+        for part in client.local.LogsContainer(request):
+            output = sys.stdout if part.WhichOneof("kind") == "stdout" else sys.stderr
+            output.buffer.write(part.stdout or part.stderr)
+            output.flush()
 
 
 @click.command()
@@ -343,7 +334,8 @@ def stop(client: Client, containers: tuple[str, ...], name: str, timeout: float)
 
     def stop_one(container: str) -> None:
         request = local_pb2.StopContainerRequest(container=container, signal=number, grace=timeout)
-        client.local.StopContainer(request, timeout=timeout + CALL_TIMEOUT)
+        with pointing_to_services(container, "stop"):
+            client.local.StopContainer(request, timeout=timeout + CALL_TIMEOUT)
 
     return for_each(containers, stop_one)
 

@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, TextIO, TypeAlias
 
 from swarm.api.overswarm.v1 import local_pb2
+from swarm.client import CommandNotStartedError
 from swarm.contract import INPUT_WINDOW
 from swarm.errors import SwarmError, UnavailableError
 
@@ -26,6 +27,23 @@ StreamCall: TypeAlias = Callable[
     [Iterator[local_pb2.StreamRequest]], Iterable[local_pb2.StreamResponse]
 ]
 _Requests: TypeAlias = "queue.SimpleQueue[local_pb2.StreamRequest | None]"
+
+
+class _DaemonError(SwarmError):
+    """A daemon failure in ``run`` or ``exec``, as opposed to a failure of the user's command."""
+
+    exit_code = 125
+
+
+@contextmanager
+def exit_code_125() -> Iterator[None]:
+    """Give errors the exit code 125, unless the command itself cannot be started."""
+    try:
+        yield
+    except CommandNotStartedError:
+        raise
+    except SwarmError as error:
+        raise _DaemonError(str(error)) from error
 
 
 def terminal_size() -> tuple[int, int]:

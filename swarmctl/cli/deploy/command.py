@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import click
 
 from swarm.errors import HostError
-from swarmctl.cli.parsing.options import DURATION, flag, option, repeatable
+from swarmctl.cli.parsing.options import DURATION, add_options, flag, option, repeatable
+
+shared_options: Callable[[Any], Any] = add_options(
+    [
+        flag("--with-registry-auth", "Send registry credentials to the nodes"),
+        flag("--rollback-on-failure", "Return to the last good release if the deployment fails"),
+        flag("--no-build", "Build nothing: use this node's images, or those in their registries"),
+        flag("--dry-run", "Print the plan, and change nothing in the swarm"),
+    ]
+)
+"""Adds the options that ``swarm compose up`` also has."""
 
 
 @click.command()
@@ -17,12 +28,9 @@ from swarmctl.cli.parsing.options import DURATION, flag, option, repeatable
 @option("--project-directory", "Directory that relative paths start from", metavar="DIRECTORY")
 @repeatable("--profile, profiles", "Also deploy the services of this profile", "NAME")
 @repeatable("--env-file, env_files", "Read variables from this file instead of .env", "FILE")
-@flag("--dry-run", "Print the plan, and change nothing in the swarm")
-@flag("--no-build", "Build nothing: use this node's images, or those in their registries")
 @flag("--pull", "Look for newer versions of images and base images")
 @flag("--prune", "Remove services that are no longer in the project")
-@flag("--rollback-on-failure", "Return to the last good release if the deployment fails")
-@flag("--with-registry-auth", "Send registry credentials to the nodes")
+@shared_options
 @option("--timeout", "Time to wait for the services (0 for no limit)", type=DURATION, default="10m")
 @click.pass_obj
 def deploy(

@@ -80,7 +80,7 @@ class Deployment:
         services = self._stack.services.values()
         if any(is_data(mount) for service in services for mount in mounts_of(service.spec)):
             click.echo(
-                f"For a one-off command, use 'swarm service run {self.name}_SERVICE COMMAND'."
+                "For a one-off command, use 'swarm compose run SERVICE COMMAND'."
                 " 'docker compose run' and 'up' would start a second writer on the same data.",
                 err=True,
             )

@@ -1,8 +1,9 @@
-"""Completes the names of nodes and networks in the shell."""
+"""Completes the names of objects in the shell."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,11 +18,14 @@ if TYPE_CHECKING:
 Completer = Callable[[click.Context, click.Parameter, str], "list[CompletionItem]"]
 
 
-def _completer(target: str, describe: Callable[[Any], tuple[str, str]]) -> Completer:
-    """Return a shell completer for the objects listed at the API path ``target``.
+def host_of(ctx: click.Context) -> str | None:
+    """Return the value of ``--host``. During completion, the context has no ``obj``."""
+    host: str | None = ctx.find_root().params.get("host")
+    return host
 
-    ``describe`` returns an object's name and description.
-    """
+
+def completer(candidates: Callable[[click.Context], Iterable[tuple[str, str]]]) -> Completer:
+    """Return a shell completer for a function that lists names with their descriptions."""
 
     def complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem
@@ -30,17 +34,22 @@ def _completer(target: str, describe: Callable[[Any], tuple[str, str]]) -> Compl
         for value in ctx.params.values():
             if isinstance(value, tuple):
                 given.update(value)
-        try:
-            objects = Api(ctx.find_root().params.get("host")).get(target)
-        except SwarmError:
-            return []
         items = []
-        for name, description in map(describe, objects):
-            if name.startswith(incomplete) and name not in given:
-                items.append(CompletionItem(name, help=description))
+        with contextlib.suppress(SwarmError):
+            for name, description in candidates(ctx):
+                if name.startswith(incomplete) and name not in given:
+                    items.append(CompletionItem(name, help=description))
         return sorted(items, key=lambda item: natural(item.value))
 
     return complete
+
+
+def _completer(target: str, describe: Callable[[Any], tuple[str, str]]) -> Completer:
+    """Return a shell completer for the objects listed at the API path ``target``.
+
+    ``describe`` returns an object's name and description.
+    """
+    return completer(lambda ctx: map(describe, Api(host_of(ctx)).get(target)))
 
 
 complete_nodes = _completer(

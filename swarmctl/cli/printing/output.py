@@ -20,7 +20,7 @@ Row = Mapping[str, Any]
 FilterTest = Callable[[str], bool]
 
 ID_LENGTH: Final = 12
-_COLUMN_GAP: Final = 3
+COLUMN_GAP: Final = 3
 _NOT_IN_HEADINGS: Final = ("json", "split", "join", "title", "lower", "upper", "truncate")
 
 _CONTROL: Final = rb"\x1b(?!\[[\d;]*m)|[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f\x7f]|\xc2[\x80-\x9f]"
@@ -195,7 +195,7 @@ def _print_table(rows: Iterable[Iterable[str]]) -> None:
         lengths = [len(line[column]) for line in lines if column < len(line)]
         widths.append(max(lengths))
     for line in lines:
-        cells = [text.ljust(widths[i] + _COLUMN_GAP) for i, text in enumerate(line[:-1])]
+        cells = [text.ljust(widths[i] + COLUMN_GAP) for i, text in enumerate(line[:-1])]
         print("".join([*cells, line[-1]]).rstrip())
 
 

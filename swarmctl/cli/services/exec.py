@@ -11,8 +11,8 @@ import grpc
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client, translate_error
 from swarm.errors import InvalidArgumentError, UnavailableError
-from swarmctl.cli.containers.commands import exec_options, exit_code_125
-from swarmctl.cli.containers.stream import StreamCall, run_stream, terminal_size
+from swarmctl.cli.containers.commands import exec_options
+from swarmctl.cli.containers.stream import StreamCall, exit_code_125, run_stream, terminal_size
 from swarmctl.cli.parsing.inputs import environment
 from swarmctl.cli.parsing.options import command_argument, pass_client
 

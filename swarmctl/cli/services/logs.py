@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import struct
 import sys
 from collections.abc import Iterator
@@ -51,7 +52,7 @@ def logs(
         "stdout": 1,
         "stderr": 1,
         "follow": int(follow),
-        "tail": _tail(tail),
+        "tail": checked_tail(tail),
         "since": _since(since),
         "timestamps": int(timestamps),
         "details": int(not raw),
@@ -65,8 +66,7 @@ def logs(
         for stream, line in log_lines(response, tty=tty):
             if stream == ERROR_STREAM:
                 sys.stdout.flush()
-                text = line.removeprefix(b"Error grabbing logs: ").removeprefix(b"warning: ")
-                raise SwarmError(text.decode(errors="replace").strip())
+                raise log_error(line)
             output = sys.stderr if stream == _STDERR else sys.stdout
             if stream == _STDERR:
                 sys.stdout.flush()  # keeps the order of the two streams
@@ -102,6 +102,23 @@ def log_lines(answer: BinaryIO, *, tty: bool) -> Iterator[tuple[int, bytes]]:
         yield stream, answer.read(length)
 
 
+def log_error(frame: bytes) -> SwarmError:
+    """Return the error that a frame of the error stream describes."""
+    text = frame.removeprefix(b"Error grabbing logs: ").removeprefix(b"warning: ")
+    return SwarmError(text.decode(errors="replace").strip())
+
+
+@functools.lru_cache(maxsize=1024)
+def task_of(details: bytes) -> bytes:
+    """Return the task's ID in the details of a log line."""
+    return _ids(details)[_TASK.decode()].encode()
+
+
+def _ids(details: bytes) -> dict[str, str]:
+    pairs = (pair.partition("=") for pair in details.decode().split(","))
+    return {key: value for key, _, value in pairs}
+
+
 class _Prefixes:
     """Replaces the IDs at the start of each log line with the task and node names."""
 
@@ -117,10 +134,7 @@ class _Prefixes:
         # With a terminal, the parts of a long line arrive together, each with the prefix.
         text = text.replace(b" ".join((*moment, details, b"")), b"")
         if details not in self._known:
-            ids = {}
-            for pair in details.decode().split(","):
-                key, _, value = pair.partition("=")
-                ids[key] = value
+            ids = _ids(details)
             self._known[details] = self._describe(ids[_TASK.decode()], ids[_NODE]).encode()
         return b" ".join((*moment, self._known[details] + text))
 
@@ -138,7 +152,7 @@ class _Prefixes:
         return f"{name}@{node}    | "
 
 
-def _tail(text: str) -> str:
+def checked_tail(text: str) -> str:
     if text != "all" and not (text.isascii() and text.isdecimal()):
         raise click.BadParameter(f"{text!r} is not a number or 'all'", param_hint="--tail")
     return text
@@ -146,7 +160,10 @@ def _tail(text: str) -> str:
 
 def _since(text: str) -> str:
     """Convert the value of ``--since`` to seconds since the epoch."""
-    if not text:
-        return "0"
-    seconds, fraction = divmod(max(parse_time(text), 0), SECOND)
+    return unix_time(parse_time(text)) if text else "0"
+
+
+def unix_time(nanoseconds: int) -> str:
+    """Format a time for the query of a request for logs."""
+    seconds, fraction = divmod(max(nanoseconds, 0), SECOND)
     return f"{seconds}.{fraction:09d}"

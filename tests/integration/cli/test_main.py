@@ -202,6 +202,8 @@ HEAVY = {"aiohttp", "asyncio", "google", "grpc", "rich", "ssl", "structlog"}
     "module",
     [
         "admin.node",
+        "compose.listing",
+        "compose.logs",
         "networking.network",
         "services.commands",
         "services.logs",

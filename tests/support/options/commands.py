@@ -35,7 +35,11 @@ UNTRIED = {
     # It needs a lost node, as in tests/lab/test_node_replace.py.
     "node replace": "--force",
     # They only select a project; tests/unit/deploy/test_selection.py compares them with Compose.
-    "compose": "--env-file --file --profile --project-directory --project-name",
+    "compose": "--ansi --env-file --file --profile --project-directory --project-name",
+    # They pass their options to other commands, as in tests/lab/test_compose_commands.py.
+    "compose exec": "*",
+    "compose run": "*",
+    "compose up": "*",
     # It needs a DNS server.
     "process run": "--dns",
     # It needs a locked manager.

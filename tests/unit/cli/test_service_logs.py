@@ -5,13 +5,13 @@ from __future__ import annotations
 import click
 import pytest
 
-from swarmctl.cli.services.logs import _Prefixes, _since, _tail
+from swarmctl.cli.services.logs import _Prefixes, _since, checked_tail
 
 
 def test_tail() -> None:
-    assert [_tail(text) for text in ("all", "0", "10")] == ["all", "0", "10"]
+    assert [checked_tail(text) for text in ("all", "0", "10")] == ["all", "0", "10"]
     with pytest.raises(click.BadParameter, match="many"):
-        _tail("many")
+        checked_tail("many")
 
 
 def test_since(monkeypatch: pytest.MonkeyPatch) -> None:
