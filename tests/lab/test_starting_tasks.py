@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
+
 import pytest
 from support.docker.docker_clients import docker_lab
+from support.docker.mixed import Mixed, engines_in
+from support.lab.cluster import Cluster
 from support.lab.releases import V0_12, Release, downgrade, upgrade
 from support.waiting import eventually
 
@@ -125,3 +129,35 @@ def test_starting_tasks_are_reached_only_while_none_is_healthy(tmp_path):
         hosts.docker("w1", "kill", *both)
         eventually(lambda: project.answers("m1") in ({"1"}, {"2"}, {"1", "2"}), True, seconds=90)
         assert not project.published()
+
+
+@pytest.mark.timeout(400)
+def test_a_docker_engine_does_not_fall_back_to_a_starting_task(tmp_path):
+    with docker_lab("starting", "m1") as hosts, engines_in(hosts.lab, ("d1",), tmp_path) as engines:
+        hosts.form("m1")
+        token = hosts.lab.tokens("m1")["worker"]
+        manager = hosts.lab.state.require("m1").address
+        engines["d1"].docker("swarm", "join", "--token", token, f"{manager}:2377")
+        hosts.lab.await_ready("m1", 2)
+        mixed = Mixed(Cluster(hosts.lab), engines)
+        mixed.cluster.network("back")
+        create = (
+            "service create -d --no-resolve-image --init --name db --network back"
+            " --label overswarm.discovery.fallback=true --constraint node.role==manager"
+            " --health-cmd 'cat /www/well' --health-interval 1s --health-retries 999"
+            " busybox httpd -f -h /www"
+        )
+        hosts.docker("m1", *shlex.split(create))
+        assert mixed.cluster.eventually_fetches("m1", "back", "http://db/")
+        task = hosts.docker("m1", "ps", "--format", "{{.Names}}")
+        mixed.idle("d1", "client", "back")
+
+        def resolves(name):
+            return mixed.resolves("d1", "client", name)
+
+        eventually(lambda: resolves(task), True, seconds=90)
+        assert not resolves("tasks.db")
+        hosts.docker("m1", "exec", task, "sh", "-c", "echo well >/www/well")
+        eventually(lambda: mixed.page("d1", "client", "http://tasks.db/well"), "well\n", seconds=90)
+        hosts.docker("m1", "service", "rm", "db")
+        eventually(lambda: resolves(task), False, seconds=90)
