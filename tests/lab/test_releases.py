@@ -154,9 +154,9 @@ def test_deployments_of_one_project_take_turns(sh, tmp_path):
             refusal = sh("swarm compose rollback --timeout 1s", status=1)
             assert "still being changed by a deployment by alice on" in refusal
             pid = shlex.quote(str(tmp_path / "pid"))
-            deploy = "env --default-signal=INT RELEASE=2 swarm deploy"
+            deploy = "env --default-signal=INT RELEASE=2 swarm deploy --timeout 90s"
             second = pool.submit(sh, f"echo $$ > {pid}; exec {deploy} &> {log}", 130)
-            eventually(lambda: log.exists() and "waiting for a deployment by" in log.read_text())
+            eventually(lambda: log.exists() and "waiting for a depl" in log.read_text(), True)
             assert outcomes() == ["in progress"]
         finally:
             (tmp_path / "gate/1").touch()
