@@ -1,4 +1,4 @@
-"""Answers the queries of ``swarm trace``, ``doctor``, ``connectivity`` and ``flows``.
+"""Answers the queries of ``swarm trace``, ``doctor``, ``connectivity``, ``flows`` and ``stats``.
 
 Queries arrive on the daemon's socket, or from other nodes through a manager. ``diagnostics.proto``
 documents them.
@@ -15,6 +15,7 @@ documents them.
 - ``inventory`` finds the volumes and ports that a deployment asks about.
 - ``foreign_answers`` reports the addresses and routes that containers have added. ``foreign`` reads
   them, and ``spoofing`` watches a router for source addresses that it drops.
+- ``stats`` measures what tasks use, also for the metrics.
 - ``stalls`` names the parts of the node that make no progress.
 - ``announcements`` lists the tasks in the node's load balancer and DNS.
 - ``disks`` measures the file systems of the node's state and of the container engine.

@@ -23,6 +23,7 @@ from agent.diagnostics.inventory import find_listeners, find_paths, find_volumes
 from agent.diagnostics.listeners import listeners
 from agent.diagnostics.packet_answers import PacketAnswers
 from agent.diagnostics.stalls import find_stalls
+from agent.diagnostics.stats import answer_stats
 from agent.diagnostics.survey import survey
 from agent.diagnostics.tls_port import tls_problems
 from agent.dns.names import fold
@@ -125,6 +126,8 @@ class Answers:
             return Facts(foreign=await self._foreign_uses(question.foreign))
         if question.flows is not None:
             return await self._flows().answer(question.flows)
+        if question.stats is not None:
+            return Facts(stats=await answer_stats(question.stats, self._member.networks()))
         return await self._answer_doctor(question)
 
     async def _answer_doctor(self, question: Question) -> Facts:

@@ -1,4 +1,4 @@
-"""Finds the processes in containers' network namespaces, and reads their state. All calls block."""
+"""Finds the processes of containers, and reads their state. All calls block."""
 
 from __future__ import annotations
 
@@ -50,6 +50,29 @@ class Processes:
                         paths[ids[-1]] = f"/proc/{pid}/ns/net"
                     break
         return paths
+
+
+def find_members(container_ids: Collection[str]) -> dict[str, tuple[int, str]]:
+    """Return the oldest process of each container, with the content of its ``/proc/PID/cgroup``.
+
+    The PIDs that an engine reports are of no use if it has a PID namespace of its own.
+    """
+    members: dict[str, dict[int, str]] = defaultdict(dict)
+    for name in filter(str.isdecimal, os.listdir("/proc")):  # noqa: PTH208
+        try:
+            with open(f"/proc/{name}/cgroup", "rb", buffering=0) as file:  # noqa: PTH123
+                membership = file.read().decode(errors="replace")
+        except OSError:
+            continue
+        for container_id in set(CONTAINER_ID.findall(membership)):
+            # Under systemd, Podman also names the cgroup of its monitor after the container.
+            if container_id in container_ids and f"conmon-{container_id}" not in membership:
+                members[container_id][int(name)] = membership
+    found = {}
+    for container_id, memberships in members.items():
+        pid = oldest(list(memberships))
+        found[container_id] = pid, memberships[pid]
+    return found
 
 
 def socket_owners(pids: Iterable[int]) -> Iterator[tuple[str, str]]:

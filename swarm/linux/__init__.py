@@ -9,6 +9,7 @@
 - ``capabilities`` checks for the privileges of a lab.
 - ``userns`` detects a user namespace, and sizes socket buffers.
 - ``mounts`` reads the mount table, and ``cgroups`` finds missing controllers.
+- ``cgroup_usage`` reads what a container uses, and ``traffic`` the counters of its interfaces.
 - ``capacity`` reads the host's cores and memory, and ``ipv6`` detects a kernel without IPv6.
 - ``peers`` finds the root directory of the process behind a Unix socket.
 - ``systemd`` reads the properties of units.

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 ROOT: Final = Path("/")
+MOUNT: Final = "sys/fs/cgroup"
 
 
 class Missing(NamedTuple):
@@ -41,7 +42,7 @@ def missing_controllers() -> dict[str, Missing]:
 
 
 def _available() -> set[str] | None:
-    mount = ROOT / "sys/fs/cgroup"
+    mount = ROOT / MOUNT
     if (mount / "cgroup.controllers").exists():
         return set(_read(mount / "cgroup.controllers").split())
     # Version 1 has a directory for each controller.

@@ -5,5 +5,5 @@ connections, and ``problems`` a problem with its remedy. ``homes``, ``job_health
 assess services. ``mesh`` has the addresses of the routing mesh, and ``restore`` the advice after
 a restore. ``session`` explains why a node is not connected. ``rollout`` is the scheduler's report
 on the progress of a service. ``overlaps`` describes networks that share addresses.
-``migration`` has the codes of a migration's check.
+``migration`` has the codes of a migration's check, and ``stats`` the resource usage of tasks.
 """

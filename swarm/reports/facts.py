@@ -16,6 +16,7 @@ from swarm.reports.overlaps import SubnetOverlap
 from swarm.reports.packets import ReplyFacts, SendQuestion, WatchFacts, WatchQuestion
 from swarm.reports.problems import Problem
 from swarm.reports.stalls import Stall
+from swarm.reports.stats import StatsQuestion, TaskStats
 
 MAX_ANNOUNCEMENTS: Final = 10_000
 """Maximum number of endpoints in the answer to an AnnouncementsQuestion."""
@@ -165,6 +166,7 @@ class Question:
     watch: WatchQuestion | None = None
     send: SendQuestion | None = None
     host_checks: HostChecksQuestion | None = None
+    stats: StatsQuestion | None = None
 
 
 # Answers
@@ -513,3 +515,4 @@ class Facts:
     watch: WatchFacts | None = None
     replies: tuple[ReplyFacts, ...] = ()
     host_checks: tuple[HostCheck, ...] = ()
+    stats: tuple[TaskStats, ...] = ()

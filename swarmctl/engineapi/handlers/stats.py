@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import re
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -16,10 +15,10 @@ from urllib.parse import quote
 
 from swarm.docker.client import EngineError
 from swarm.docker.containers import InspectedContainer, ListedContainer, endpoints_of
-from swarm.docker.convert import Json
 from swarm.docker.interface_names import NAME_OPTION, temporary_prefix
 from swarm.docker.process import answering_process
 from swarm.errors import HostError
+from swarm.linux.traffic import ADDED, ADDED_OR_ATTACHED, read_counters
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.transport.responses import JSON_TYPE, Response, StreamResponse, Write
 from swarmctl.engineapi.upstream.containers import find_container
@@ -27,22 +26,6 @@ from swarmctl.engineapi.upstream.engine_state import EngineDownError
 
 PING_SECONDS: Final = 10.0
 """Timeout for finding the engine's process. Without it, samples are passed on unchanged."""
-
-_ADDED: Final = re.compile(r"ingress0|gw0")
-_ADDED_OR_ATTACHED: Final = re.compile(rf"{_ADDED.pattern}|eth\d+")
-"""Names of our interfaces in Docker's containers. Podman may list its own under another name."""
-
-_COLUMNS: Final = {
-    "rx_bytes": 0,
-    "rx_packets": 1,
-    "rx_errors": 2,
-    "rx_dropped": 3,
-    "tx_bytes": 8,
-    "tx_packets": 9,
-    "tx_errors": 10,
-    "tx_dropped": 11,
-}
-"""The position of each of Docker's counters in a line of ``/proc/net/dev``."""
 
 _NEVER: Final = "0001-"
 """Prefix of Go's zero time, which is a sample's timestamp if its container is not running."""
@@ -121,12 +104,13 @@ class _Container:
         sample = json.loads(line.strip() or b"{}")
         if sample.get("read", _NEVER).startswith(_NEVER):
             return line
-        counters = _read_counters(self._engine_pid, self._pid)
+        counters = self._read_counters()
         if counters is None:
             with contextlib.suppress(EngineDownError):  # A stopping engine still sends samples.
                 await self.inspect()
-            counters = _read_counters(self._engine_pid, self._pid) or {}
-        ours = _ADDED_OR_ATTACHED if self._engine.monitor.facts.is_docker else _ADDED
+            counters = self._read_counters() or {}
+        # Podman may list its own interfaces under other names.
+        ours = ADDED_OR_ATTACHED if self._engine.monitor.facts.is_docker else ADDED
         listed = sample.get("networks") or {}
         missing = [name for name in counters if ours.fullmatch(name) and name not in listed]
         shown = {}
@@ -138,6 +122,11 @@ class _Container:
         sample["networks"] = shown | {name: counters[name] for name in missing}
         return json.dumps(sample, separators=(",", ":")).encode() + b"\n"
 
+    def _read_counters(self) -> dict[str, dict[str, int]] | None:
+        engine = Path(f"/proc/{self._engine_pid}")
+        # The container's PID is valid in the engine's PID namespace.
+        return read_counters(engine / f"root/proc/{self._pid}", engine)
+
 
 def _chosen_names(container: InspectedContainer) -> dict[str, str]:
     names = {}
@@ -145,24 +134,3 @@ def _chosen_names(container: InspectedContainer) -> dict[str, str]:
         if name := (endpoint.get("DriverOpts") or {}).get(NAME_OPTION):
             names[temporary_prefix(endpoint["EndpointID"])] = name
     return names
-
-
-def _read_counters(engine_pid: int, pid: int) -> dict[str, Json] | None:
-    """Return the counters of a process's interfaces by name, or None if it has ended.
-
-    ``pid`` is valid in the engine's PID namespace. A process on the host's network has no
-    interfaces of its own.
-    """
-    process = Path(f"/proc/{engine_pid}/root/proc/{pid}")
-    try:
-        if (process / "ns/net").samefile(f"/proc/{engine_pid}/ns/net"):
-            return {}
-        table = (process / "net/dev").read_bytes()
-    except OSError:
-        return None
-    counters = {}
-    for line in table.splitlines()[2:]:
-        name, _, rest = line.decode(errors="replace").rpartition(":")
-        numbers = rest.split()
-        counters[name.strip()] = {key: int(numbers[column]) for key, column in _COLUMNS.items()}
-    return counters
