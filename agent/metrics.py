@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import TimeoutError as ScrapeTimeoutError
 from functools import partial
 from typing import Any, Final
@@ -23,6 +23,7 @@ from prometheus_client.registry import Collector
 from agent.dataplane import Dataplane
 from agent.dataplane.kernel import ipsec_errors
 from agent.diagnostics.stalls import find_stalls
+from agent.diagnostics.stats import measure
 from agent.flows import FlowRecorder
 from agent.gossip import Gossip, MemberState
 from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
@@ -32,15 +33,17 @@ from agent.member.running import RunningMember
 from agent.metrics_server import MetricsServer
 from agent.session.events import SessionPhase
 from swarm.errors import HostError, NotFoundError
+from swarm.model import Task, TaskState
 from swarm.net.sockets import join_address
 from swarm.reports.facts import PeerFacts
 from swarm.reports.flows import ALLOWED, AUDITED, REFUSED
 from swarm.reports.job_health import last_success
 from swarm.reports.stalls import Part
+from swarm.reports.stats import TaskStats
 
 SCRAPE_TIMEOUT: Final = 6.0
 PART_TIMEOUT: Final = 4.5
-"""Seconds after which a scrape omits the metrics of the data plane or the manager."""
+"""Seconds after which a scrape omits the metrics of the data plane, the tasks or the manager."""
 
 _KEY_ROLES: Final = ("previous", "sending", "next")
 
@@ -122,7 +125,7 @@ class Metrics(Collector):
                 metrics += _gossip(running.gossip)
             if running.flows is not None:
                 metrics += _flows(running.flows)
-        readers = (self._read_stalls, self._read_dataplane, self._read_cluster)
+        readers = (self._read_stalls, self._read_dataplane, self._read_tasks, self._read_cluster)
         for part in await asyncio.gather(*map(_unless_stalled, readers)):
             metrics += part
         return metrics
@@ -139,6 +142,17 @@ class Metrics(Collector):
         if running is None or running.dataplane is None or running.stalled_seconds:
             return ()
         return await _dataplane(running, running.dataplane)
+
+    async def _read_tasks(self) -> Iterable[Metric]:
+        running = self._member.running
+        if running is None:
+            return ()
+        pairs = running.running_tasks()
+        containers = {task.id: container_id for task, container_id in pairs}
+        # A replica that keeps failing hardly ever runs, but its restarts matter most.
+        wanted = [it for it in running.session.tasks() if it.desired_state <= TaskState.RUNNING]
+        tasks = [*wanted, *(task for task, _ in pairs)]
+        return _tasks(tasks, await measure(containers, running.networks))
 
     async def _read_cluster(self) -> Iterable[Metric]:
         status = await self._member.cluster_status()
@@ -171,6 +185,32 @@ def _family(
 
 _gauge = partial(_family, GaugeMetricFamily)
 _counter = partial(_family, CounterMetricFamily)
+
+
+def _tasks(tasks: Iterable[Task], measured: Sequence[TaskStats]) -> Iterator[Metric]:
+    """Yield the figures of this node's tasks. An unknown figure has no sample."""
+    labels = "service", "slot", "task"
+    keys = {}
+    restarts = {}
+    for task in tasks:
+        keys[task.id] = task.service_annotations.name, str(task.slot or ""), task.id
+        if task.slot_state is not None:
+            restarts[keys[task.id]] = task.slot_state.restarts
+    yield _gauge("task_restarts", "Restarts of a task's replica.", restarts, *labels)
+    for family, name, field, text in (
+        (_counter, "cpu_seconds", "cpu_seconds", "CPU time of a task."),
+        (_gauge, "cpu_limit_cores", "cpu_limit", "A task's CPU limit; 0 if it has none."),
+        (_gauge, "memory_bytes", "memory", "A task's memory, without inactive page cache."),
+        (_gauge, "memory_limit_bytes", "memory_limit", "A task's limit, or the host's memory."),
+        (_counter, "received_bytes", "received", "Bytes that a task has received."),
+        (_counter, "sent_bytes", "sent", "Bytes that a task has sent."),
+        (_counter, "read_bytes", "read", "Bytes that a task has read from block devices."),
+        (_counter, "written_bytes", "written", "Bytes that a task has written to block devices."),
+        (_gauge, "pids", "pids", "Processes and threads of a task."),
+    ):
+        values = {keys[stats.task_id]: getattr(stats, field) for stats in measured}
+        known = {key: value for key, value in values.items() if value is not None}
+        yield family(f"task_{name}", text, known, *labels)
 
 
 def _cluster(status: ClusterStatus) -> Iterator[Metric]:

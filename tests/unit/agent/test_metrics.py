@@ -21,10 +21,12 @@ from agent.member.manager_client import ClusterStatus
 from agent.member.status import Lifecycle
 from agent.metrics import Metrics
 from agent.session.events import SessionPhase
+from swarm.model import SlotState, Task
 from swarm.reports.facts import PeerFacts
 from swarm.reports.flows import RecordingFacts
 
 KEYS = [GossipKey(lamport=tag, key=bytes((tag,)) * 16) for tag in (1, 2, 3)]
+RESTARTING = Task(id="t", slot=2, slot_state=SlotState(restarts=3))
 
 
 def member_with(gossip: Gossip | None) -> Any:
@@ -58,9 +60,10 @@ def member_with(gossip: Gossip | None) -> Any:
     )
     running = SimpleNamespace(
         session=SimpleNamespace(
-            phase=SessionPhase.ACTIVE, managers=("a", "b"), tasks=lambda: ("t",)
+            phase=SessionPhase.ACTIVE, managers=("a", "b"), tasks=lambda: (RESTARTING,)
         ),
         sessions=4,
+        running_tasks=list,
         stalled_seconds=0,
         flows=SimpleNamespace(
             recordings=lambda: [RecordingFacts(network_id="n1", network="blue", lost=2)],
@@ -135,6 +138,7 @@ async def test_metrics_of_a_member() -> None:
     assert found["overswarm_cluster_node_ready"] == {("m1",): 1.0, ("w1",): 0.0}
     assert found["overswarm_cluster_managers_reachable"] == {(): 2.0}
     assert found["overswarm_service_tasks_wanted"] == {("web",): 3.0}
+    assert found["overswarm_task_restarts"] == {("", "2", "t"): 3.0}
     assert found["overswarm_balancer_drift_total"] == {(): 3.0}
     assert found["overswarm_policy_drift_total"] == {(): 2.0}
     assert found["overswarm_dns_drift_total"] == {(): 0.0}
