@@ -7,6 +7,7 @@
 - ``migrate``: ``swarm migrate``, which takes over a Docker swarm.
 - ``policy``: the checks of ``swarm policy check``.
 - ``flows``: connection records and suggested policy rules.
+- ``stats``: collects the resource usage of tasks.
 - ``images``: pushes images to the managers.
 - ``ui``: the web page.
 - ``lab``: a cluster on one machine, with a network namespace for each host.

@@ -40,7 +40,7 @@ KERNEL_OPTIONS = (
     # Hardening and self-tests only cost time here.
     *("mitigations=off", "init_on_alloc=0", "hardened_usercopy=off", "randomize_kstack_offset=off"),
     *("cryptomgr.notests", "nowatchdog", "audit=0", "psi=0", "transparent_hugepage=never"),
-    # No test here sets such limits, and every page fault would be accounted.
+    # Few tests set such limits, and every page fault would be accounted.
     "cgroup_disable=memory,io",
     # Otherwise the kernel takes an emulator on a busy host for broken hardware.
     *("no_timer_check", "tsc=reliable"),
@@ -187,7 +187,7 @@ def run(
         share: an empty directory; the guest sees it as /run/out and may write to it.
         environment: further variables for the command.
         timeout: seconds without output; then the emulator is killed.
-        kernel_options: further options for the kernel's command line.
+        kernel_options: options for the kernel's command line, which replace defaults of that name.
         cores: more than one only on an idle host. On a busy one, each waits for the others in a
             busy loop.
         slow_clock: only with one core. In real time, the timers of a few idle daemons can take
@@ -214,7 +214,9 @@ def run(
     (share / "run.sh").write_text(text, encoding="utf-8")
     console = share / "console"
     processor = ("Westmere", "-icount", "shift=0") if count_instructions else ("Nehalem",)
-    options = (*KERNEL_OPTIONS, *kernel_options, *(SLOW_CLOCK if slow_clock else ()))
+    given = {option.partition("=")[0] for option in kernel_options}
+    defaults = (option for option in KERNEL_OPTIONS if option.partition("=")[0] not in given)
+    options = (*defaults, *kernel_options, *(SLOW_CLOCK if slow_clock else ()))
     arguments = [
         *("qemu-system-x86_64", "-nodefaults", "-no-reboot"),
         *("-display", "none", "-monitor", "none"),

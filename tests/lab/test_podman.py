@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from support.docker.stats import numbers
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.waiting import eventually
@@ -417,6 +418,12 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
     assert run("exec", container, "cat", "/data/file") == "precious"
     assert docker("service", "logs", "--raw", "db").splitlines() == [f"{'started':>20000}"] * 2
     assert run("exec", container, "head", "-c1", "/dev/stick") == "\0"
+    usage = json.loads(
+        cluster.swarm("m1", "service", "stats", "--no-stream", "--format=json", "db")
+    )
+    assert usage["PIDs"] == run("stats", "--no-stream", "--format={{.PIDs}}", container)
+    assert "unknown" not in str(usage)
+    assert min(numbers(usage["NetIO"])) > 0
     script = "cat; echo error >&2; exit 3"
     result = lab.run("m1", "swarm", "service", "exec", "-i", "db", "sh", "-c", script, stdin="in")
     assert (result.returncode, result.stdout, result.stderr) == (3, "in", "error\n")

@@ -24,8 +24,10 @@ from swarmctl.cli.parsing.options import (
     pass_client,
     repeatable,
 )
+from swarmctl.cli.parsing.stats_flags import stats_flags
 from swarmctl.cli.printing.output import ListOptions, Row
 from swarmctl.cli.printing.progress import spinner
+from swarmctl.cli.printing.stats import Selected, StatsOptions, print_stats
 from swarmctl.cli.printing.tasks import print_tasks
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.views import find_node, hostname, list_nodes, show_nodes
@@ -68,6 +70,21 @@ def ps(api: Api, names: tuple[str, ...], options: ListOptions, no_resolve: bool)
     tasks, nodes = api.get(path("tasks", filters={"node": ids}), "/nodes")
     hostnames = {member["ID"]: hostname(member) for member in nodes}
     print_tasks(tasks, hostnames, options, resolve=not no_resolve)
+
+
+@node.command()
+@click.argument("names", metavar="[NODE...]", nargs=-1, shell_complete=complete_nodes)
+@stats_flags
+@click.pass_obj
+def stats(host: str | None, /, names: tuple[str, ...], **flags: Any) -> None:
+    """Show the CPU, memory, traffic and restarts of nodes' tasks, live.
+
+    Without a name, it shows this node.
+    """
+    api = Api(host)
+    ids = [find_node(api, name)["ID"] for name in names or ("self",)]
+    options = StatsOptions(**flags)
+    print_stats(host, lambda client: Selected(client.tasks(node_ids=ids)), options)
 
 
 @node.command()

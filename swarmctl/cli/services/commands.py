@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import click
 
@@ -15,7 +16,9 @@ from swarmctl.cli.parsing.options import (
     list_options,
     pass_api,
 )
+from swarmctl.cli.parsing.stats_flags import stats_flags
 from swarmctl.cli.printing.output import ListOptions, Row, print_warning
+from swarmctl.cli.printing.stats import Selected, StatsOptions, print_stats
 from swarmctl.cli.retry import retry_if_changed
 from swarmctl.cli.services.wait import wait_options, wait_until_converged
 from swarmctl.cli.views import list_services, list_tasks, show_services
@@ -66,6 +69,21 @@ def inspect(api: Api, names: tuple[str, ...], form: str, pretty: bool) -> None:
 def ps(api: Api, names: tuple[str, ...], options: ListOptions, no_resolve: bool) -> None:
     """List the tasks of one or more services."""
     list_tasks(api, names, options, resolve=not no_resolve)
+
+
+@service.command()
+@click.argument("names", metavar="[SERVICE...]", nargs=-1)
+@stats_flags
+@click.pass_obj
+def stats(host: str | None, /, names: tuple[str, ...], **flags: Any) -> None:
+    """Show the CPU, memory, traffic and restarts of services' tasks, live.
+
+    Without a name, it shows all services.
+    """
+    api = Api(host)
+    ids = [api.get(path("services", name))["ID"] for name in names]
+    options = StatsOptions(**flags)
+    print_stats(host, lambda client: Selected(client.tasks(service_ids=ids)), options)
 
 
 @service.command()

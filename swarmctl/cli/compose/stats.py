@@ -1,0 +1,34 @@
+"""``swarm compose stats``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from swarmctl.cli.api import Api
+from swarmctl.cli.compose.group import project_option, selected_project
+from swarmctl.cli.compose.project import project_services, select_services
+from swarmctl.cli.parsing.stats_flags import stats_flags
+from swarmctl.cli.printing.stats import Selected, StatsOptions, print_stats
+
+if TYPE_CHECKING:
+    from swarm.client import Client
+
+
+@click.command()
+@click.argument("names", metavar="[SERVICE...]", nargs=-1)
+@project_option
+@stats_flags
+@click.pass_context
+def stats(ctx: click.Context, /, names: tuple[str, ...], project_name: str, **flags: Any) -> None:
+    """Show the CPU, memory, traffic and restarts of a project's tasks, live."""
+    project = selected_project(ctx, project_name)
+    api = Api(ctx.obj)
+
+    def select(client: Client) -> Selected:
+        services = select_services(project_services(api, project), names)
+        short_names = {service["ID"]: name for name, service in services.items()}
+        return Selected(client.tasks(service_ids=short_names) if services else (), short_names)
+
+    print_stats(ctx.obj, select, StatsOptions(**flags))
