@@ -91,6 +91,10 @@ class RemotePage:
         """See :meth:`swarmctl.ui.source.Source.follow_logs`."""
         return self._collected().follow_logs(service_id)
 
+    async def stats(self, kind: str, object_id: str) -> Json:
+        """See :meth:`swarmctl.ui.source.Source.stats`."""
+        return await self._collected().stats(kind, object_id)
+
     def _collected(self) -> Source:
         self._used = time.monotonic()
         if self._source is None:

@@ -8,7 +8,7 @@
 - :mod:`~swarmctl.ui.service_details` adds task histories, sticky replicas' nodes and job runs.
 - :mod:`~swarmctl.ui.graph` adds the connections between services.
 - :mod:`~swarmctl.ui.server` serves the page, sends it every change (:mod:`~swarmctl.ui.patch`), and
-  traces paths for it.
+  traces paths for it. It has tasks measured (:mod:`swarmctl.stats`) only when the page asks.
 - ``static/`` contains the page. It needs no build step.
 
 The page and ``swarm doctor`` derive their findings with the same code. Only the doctor tests its

@@ -1,4 +1,4 @@
-"""The web server for the cluster map, with its state updates, live logs and path traces.
+"""The web server for the cluster map, with its state updates, live logs, statistics and traces.
 
 ``swarm ui`` listens on a loopback address only. Other users of the host can connect to that, too,
 so a browser needs the secret in the address that it prints. The server then gives it a cookie.
@@ -28,6 +28,9 @@ MAX_TRACES: Final = 4
 MAX_LOGS: Final = 16
 """Maximum number of logs followed at once. Each uses a log subscription on the managers."""
 
+MAX_MEASUREMENTS: Final = 2
+"""Maximum number of concurrent requests for the tasks' statistics. Further requests wait."""
+
 MAX_ID: Final = 128
 REFRESH_SECONDS: Final = 2.0
 """Seconds between keep-alive messages to the page, which reports a disconnect after ten."""
@@ -53,6 +56,8 @@ class Collected(Protocol):
 
     def follow_logs(self, service_id: str) -> AsyncGenerator[Json]: ...
 
+    async def stats(self, kind: str, object_id: str) -> Json: ...
+
 
 class UiServer:
     """Serves the cluster map to browsers that present the access secret.
@@ -71,6 +76,7 @@ class UiServer:
         }
         self._traces = asyncio.Semaphore(MAX_TRACES)
         self._logs = asyncio.Semaphore(MAX_LOGS)
+        self._measurements = asyncio.Semaphore(MAX_MEASUREMENTS)
 
     def application(self) -> web.Application:
         application = web.Application(middlewares=[self._guard])
@@ -79,13 +85,15 @@ class UiServer:
         return application
 
     async def answer(self, request: web.BaseRequest, name: str) -> web.StreamResponse:
-        """Serve a static file, an event stream or a trace to an already authenticated client."""
+        """Serve a file, an event stream, statistics or a trace to an authenticated client."""
         if name == "state":
             return await self._stream(request)
         if name == "logs":
             return await self._follow_logs(request)
         if name == "trace":
             return await self._trace(request)
+        if name == "stats":
+            return await self._stats(request)
         name = name or "index.html"
         if name not in self._files:
             return web.Response(status=404, headers=HEADERS)
@@ -149,6 +157,18 @@ class UiServer:
             except SwarmError as error:
                 await _send(response, "problem", str(error))
         return response
+
+    async def _stats(self, request: web.BaseRequest) -> web.Response:
+        kinds = [kind for kind in ("service", "node", "task") if kind in request.query]
+        if len(kinds) != 1 or not 0 < len(request.query[kinds[0]]) <= MAX_ID:
+            text = "Statistics need one of 'service', 'node' and 'task'."
+            return web.Response(status=400, text=text, headers=HEADERS)
+        try:
+            async with self._measurements:
+                usage = await self._source.stats(kinds[0], request.query[kinds[0]])
+        except SwarmError as error:
+            return web.Response(status=409, text=str(error), headers=HEADERS)
+        return web.json_response(usage, headers=HEADERS)
 
     async def _trace(self, request: web.BaseRequest) -> web.Response:
         ends = [request.query.get(key, "") for key in ("from", "to")]

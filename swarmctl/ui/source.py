@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +22,7 @@ from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.output import as_json
 from swarmctl.diagnose.trace import trace
 from swarmctl.flows.collect import Collector, Observed
+from swarmctl.stats import collect
 from swarmctl.ui import logs
 from swarmctl.ui.findings import SpecFindings, describe_findings
 from swarmctl.ui.graph import describe_flows
@@ -127,6 +128,21 @@ class Source:
         if service_id not in self._cluster.services:
             raise NotFoundError("The service no longer exists.")
         return logs.follow(self._path, self._cluster, service_id)
+
+    async def stats(self, kind: str, object_id: str) -> Json:
+        """Have the nodes measure the tasks of a ``service`` or a ``node``, or one ``task``."""
+        tasks = [
+            task
+            for task in self._cluster.tasks.values()
+            if {"service": task.service_id, "node": task.node_id, "task": task.id}[kind]
+            == object_id
+        ]
+
+        def measure() -> Json:
+            with connect(f"unix://{self._path}") as client:
+                return asdict(collect(Nodes(client), tasks))
+
+        return await asyncio.to_thread(measure)
 
     def _reference(self, object_id: str, other_id: str) -> str:
         """Return the service name or container address that identifies an object in a trace.

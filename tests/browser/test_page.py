@@ -39,6 +39,12 @@ class Given:
         self._changed = asyncio.Condition()
         self.lines: list[dict[str, Any]] = []
         self.log_closed = asyncio.Event()
+        self.usage: dict[str, Any] = {"rows": [], "problems": []}
+        self.measured: list[tuple[str, str]] = []
+
+    async def stats(self, kind: str, object_id: str) -> dict[str, Any]:
+        self.measured.append((kind, object_id))
+        return self.usage
 
     async def follow_logs(self, _: str) -> AsyncIterator[dict[str, Any]]:
         try:
@@ -516,6 +522,32 @@ async def test_a_service_shows_its_history_homes_runs_and_live_log(
     assert "open already" in second
     await page.keyboard.press("Escape")
     await source.log_closed.wait()
+
+
+async def test_tasks_are_measured_only_while_the_page_shows_them(browser: Browser) -> None:
+    source = Given(sample_state(3, 21))
+    name = "<img src=x>"
+    row = {"Name": name, "Node": name, "Task": name, "Restarts": "2", "NetIO": "unknown"}
+    row |= {"CPUUsage": "9.87% / 50%", "MemUsage": "1.5MiB / 64MiB"}
+    source.usage = {"rows": [row] * 51, "problems": [f"no figures from {name}"]}
+    page = await browser.open(source)
+    await page.clock.install()
+    assert source.measured == []
+    await page.locator(".services [data-id=api]").click()
+    cells = [f"{name}{name}, 2 restarts", "9.87%of 50%", "1.5MiBof 64MiB", "unknown"]
+    await expect(page.locator(".usage tbody tr").first.locator("td")).to_have_text(cells)
+    notes = ["And 1 more task.", f"no figures from {name}"]
+    await expect(page.locator(".usage p")).to_have_text(notes)
+    assert await page.locator("img").count() == 0
+    source.usage = {"rows": [], "problems": []}
+    await expect(page.locator(".usage")).to_have_text("Usage no task is running")
+    assert set(source.measured) == {("service", "api")}
+
+    await page.keyboard.press("Escape")
+    await expect(page.locator(".usage")).to_have_count(0)
+    await page.evaluate("() => { window.fetch = () => { window.hasAsked = true } }")
+    await page.clock.run_for(10_000)
+    assert not await page.evaluate("window.hasAsked")
 
 
 async def test_a_large_graph_shows_refusals_and_says_what_it_omits(browser: Browser) -> None:

@@ -1,13 +1,15 @@
-// The panel of a service: its findings, rollout, runs, homes, task history, log and rules.
+// The panel of a service: its findings, rollout, runs, homes, usage, task history, log and rules.
 
 import { shortName } from './model.js'
 import { command, duration, html, moment, plural } from './text.js'
 
 const TONES = { running: 'good', failed: 'warn', rejected: 'warn', orphaned: 'warn', unknown: 'warn' }
 
+export const STATS = html`<div id="live-stats"></div>` // the place for the element of stats.js
+
 export const servicePanel = (model, service) => [
   model.findings.filter(each => each.service === service.id).map(finding),
-  rollout(model, service), runs(model, service), homes(service), history(model, service), failure(model, service),
+  rollout(model, service), runs(model, service), homes(service), STATS, history(model, service), failure(model, service),
   log(model, service), rules(model, service)]
 
 export const finding = each => html`<div class="finding ${each.severity !== 'note' && 'problem'}"><b>${each.title}</b>${

@@ -3,7 +3,8 @@
 import { TONES, VERDICTS } from './graph.js'
 import { withLog } from './log.js'
 import { groupBy, isBroken, severity, shortName } from './model.js'
-import { finding, servicePanel } from './service.js'
+import { STATS, finding, servicePanel } from './service.js'
+import { showStats } from './stats.js'
 import { clock, command, duration, html, icon, plural, put, rate } from './text.js'
 
 const $ = id => document.getElementById(id)
@@ -16,6 +17,13 @@ export function drawSide(model, view) {
   $('side').classList.toggle('open', view.picked.length > 0)
   withLog(model, !to && model.service.has(from) ? from : null, () =>
     put($('side'), to ? traced(model, view) : from ? selected(model, from) : view.graph ? refusals(model, view) : overview(model, view)))
+  showStats(to ? '' : statsQuery(model, from))
+}
+
+// Containers that are no tasks have no figures.
+function statsQuery(model, id) {
+  const key = model.service.has(id) ? 'service' : model.host.has(id) ? 'node' : model.container.get(id)?.service && 'task'
+  return key ? String(new URLSearchParams({ [key]: id })) : ''
 }
 
 function overview(model, view) {
@@ -111,7 +119,7 @@ function selected(model, id) {
   const containers = object.containers ?? []
   return html`<section><h2>${object.name} <span class="soft">${model.where(id)}</span><span class="right"><button class="button" data-clear="">Close</button></span></h2>
     ${model.canTrace(id) && html`<p class="hint">Select a second container or service to trace the path to it.</p>`}
-    <dl class="facts">${facts}</dl>${model.kind(id) === 'service' && servicePanel(model, object)}
+    <dl class="facts">${facts}</dl>${model.kind(id) === 'service' ? servicePanel(model, object) : statsQuery(model, id) && STATS}
     ${model.findings.filter(each => each.hosts?.includes(id)).map(finding)}
     ${flowTable(model, model.flows.filter(each => each.server === id), 'Clients', each => html`${party(model, each.client)}${each.address && ` → ${each.address}`}`)}
     ${flowTable(model, model.flows.filter(each => each.client === id), 'Connects to', each => party(model, each.server, each.address))}

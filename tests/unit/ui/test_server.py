@@ -1,11 +1,13 @@
 """Who gets the page of ``swarm ui``."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
-from aiohttp.test_utils import TestClient, TestServer
+from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
 
-from swarmctl.ui.server import COOKIE, UiServer
+from swarm.errors import UnavailableError
+from swarmctl.ui.server import COOKIE, MAX_ID, MAX_MEASUREMENTS, UiServer
 
 
 @pytest.fixture
@@ -35,3 +37,27 @@ async def test_a_cookie_that_is_not_utf_8_is_refused(served):
     writer.write(b'GET / HTTP/1.0\r\nCookie: %b="\xff"\r\n\r\n' % COOKIE.encode())
     assert (await reader.read()).startswith(b"HTTP/1.0 403")
     writer.close()
+
+
+@pytest.mark.parametrize("query", ["", "node=", "node=a&task=b", f"service={'a' * (MAX_ID + 1)}"])
+async def test_statistics_are_about_one_object(served, query):
+    client, address = served
+    await client.get(address)
+    assert (await client.get(f"/stats?{query}")).status == 400
+
+
+async def test_further_measurements_wait():
+    started, finish = asyncio.Queue(), asyncio.Event()
+
+    async def stats(_kind, object_id):
+        started.put_nowait(object_id)
+        await finish.wait()
+        raise UnavailableError("there is no leader")
+
+    server = UiServer(SimpleNamespace(stats=stats))
+    requests = [make_mocked_request("GET", "/?node=a") for _ in range(MAX_MEASUREMENTS + 1)]
+    answers = asyncio.gather(*(server.answer(request, "stats") for request in requests))
+    await asyncio.sleep(0)
+    assert started.qsize() == MAX_MEASUREMENTS
+    finish.set()
+    assert {(it.status, it.text) for it in await answers} == {(409, "there is no leader")}
