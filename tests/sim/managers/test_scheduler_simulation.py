@@ -65,6 +65,21 @@ def test_an_old_task_does_not_stop_for_a_replacement_that_was_given_up():
     scenario.simulate(20128, checker=reports.ReportChecker)
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(2371, id="one commit starts tasks and then changes the update order"),
+        pytest.param(3816, id="an old task exits while the update is paused"),
+        pytest.param(5261, id="an old task's backoff ends while the update is paused"),
+        pytest.param(6829, id="a pending global task names no node"),
+        pytest.param(10132, id="a task is rejected just before its start"),
+        pytest.param(10206, id="a slot fails that a rollback has revived"),
+    ],
+)
+def test_the_checks_accept_a_rare_order_of_events(seed):
+    scenario.simulate(seed, checker=reports.ReportChecker)
+
+
 @pytest.mark.long
 def test_the_rules_hold_while_the_store_changes_during_each_plan(monkeypatch):
     monkeypatch.setattr(offload, "MAX_INLINE_TASKS", 0)

@@ -140,7 +140,12 @@ class Checker:
         return [task for task in tasks if slot_of(service, task) == slot]
 
     def check(self, changes):
-        """Check one commit."""
+        """Check one commit. It can change a service after tasks that were planned before that."""
+        not_yet_changed = {
+            change.old.id: change.old
+            for change in changes
+            if isinstance(change.old, Service) and change.new is not None
+        }
         for change in changes:
             old, new = change.old, change.new
             self.data.check(old, new)
@@ -154,9 +159,11 @@ class Checker:
             if isinstance(new, Node):
                 self._node_changed(old, new)
             elif isinstance(new, Service):
+                not_yet_changed.pop(new.id, None)
                 self._service_changed(old, new)
             elif isinstance(change.item, Task):
-                service = self._view.services.get(change.item.service_id)
+                service_id = change.item.service_id
+                service = not_yet_changed.get(service_id) or self._view.services.get(service_id)
                 if service is not None and (change.item.node_id or service.spec.replicated):
                     self._task_changed(service, old, new)
                 elif old is None and new.slot_state and new.slot_state.node_id:
@@ -377,6 +384,8 @@ class Checker:
         ended = record.ended
         if ended is None or record.revision != revision_of(task):
             return
+        if ended.id == task.id:
+            return  # it has ended between the plan and the commit, so its restart is yet to come
         record.ended, end = None, ended.status.applied_at
         if self.last_action >= end - SLACK:
             return

@@ -25,7 +25,9 @@ _OWN_ENDS = {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
 
 
 def _slot_of(task):
-    return task.service_id, task.slot or task.node_id
+    # With a 0.1.0 manager, only the slot state names the node of a global service's pending task.
+    node_id = task.node_id or (task.slot_state.node_id if task.slot_state else "")
+    return task.service_id, task.slot or node_id
 
 
 def _state(service):
@@ -50,6 +52,10 @@ class VersionRules:
         """When a short program last outlasted the monitoring period in each slot."""
         self._down = {}
         """The slots of each service in which no task has been wanted or run since its rollback."""
+        self._revived = {}
+        """The slots of each service that its last rollback found down with the restored spec."""
+        self._restart_due = {}
+        """When an ended task of each slot was last retired after any delay that it had to await."""
 
     def has_outlasted(self, task):
         """Whether a short program has succeeded after the monitoring period."""
@@ -75,15 +81,40 @@ class VersionRules:
                     for slot, tasks in self._slots(new).items()
                     if all(task.desired_state > RUNNING for task in tasks)
                 }
+            if _state(new) is UpdateState.ROLLBACK_STARTED:
+                self._note_revived(old, new)
         elif isinstance(new, Task):
             self._changed[new.service_id] = now
             if old and old.status.state < new.status.state and self.has_outlasted(new):
                 self._outlasted[_slot_of(new)] = now
             if old and old.status.state < new.status.state >= RUNNING >= new.desired_state:
                 self._down.get(new.service_id, set()).discard(_slot_of(new))
+            if old and old.desired_state <= RUNNING < new.desired_state and self._is_due(new):
+                self._restart_due[_slot_of(new)] = now
             service = self._world.store.view.services.get(new.service_id)
             if old is None and service and self._is_undisturbed(service):
                 self._check_beginning(service, new)
+
+    def _note_revived(self, old, service):
+        is_same_rollback = _state(old) is UpdateState.ROLLBACK_STARTED and (
+            old.update_status.started_at == service.update_status.started_at
+        )
+        if not is_same_rollback:
+            self._revived[service.id] = {
+                slot
+                for slot, tasks in self._slots(service).items()
+                if all(task.desired_state > RUNNING for task in tasks)
+                and not self._is_old(service, max(tasks, key=lambda task: task.meta.created_at))
+            }
+
+    def _is_due(self, task):
+        """Whether a task has ended by itself, and its restart policy replaces it by now."""
+        policy, state = self._world.revision_of(task.spec), task.status.state
+        if state not in _OWN_ENDS or policy.condition == "none":
+            return False
+        if state is TaskState.REJECTED:
+            return self._world.now() >= task.status.applied_at + policy.delay * SECOND
+        return state is TaskState.FAILED or policy.condition == "any"
 
     def _is_undisturbed(self, service):
         """Whether no user or node has interfered with a service's update."""
@@ -146,9 +177,12 @@ class VersionRules:
         is_first = not task.slot_state.restarts and all(self._is_old(service, it) for it in own)
         if not is_first or task.meta.created_at <= started_at + RACE:
             return
+        is_rollback = _state(service) is UpdateState.ROLLBACK_STARTED
+        unwatched = self._revived[service.id] if is_rollback else ()
         ended = [
             other.status
-            for tasks in slots.values()
+            for slot, tasks in slots.items()
+            if slot not in unwatched
             for other in tasks
             if other.meta.created_at >= started_at and other.status.state in _OWN_ENDS
         ]
@@ -157,9 +191,11 @@ class VersionRules:
             # Docker's workers report a short program as running, so the next slot races its exit.
             failures = settled if self._world.agents.workers else ended
             self._checker.require(not failures, SPREADS, task.id)
-        elif own and _state(service) is not UpdateState.ROLLBACK_STARTED:
+        elif own and not is_rollback:
+            # The restart of an old task has the new spec, even if the update is paused.
+            is_restart = self._restart_due.get(_slot_of(task)) == self._world.now()
             has_crashed = any(end.state is not TaskState.COMPLETE for end in settled)
-            self._checker.require(not has_crashed, CRASH_SPREADS, task.id)
+            self._checker.require(is_restart or not has_crashed, CRASH_SPREADS, task.id)
 
     def check_reported(self):
         """Check the message of each update that has ended, unless something has just changed."""
