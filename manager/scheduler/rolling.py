@@ -74,7 +74,7 @@ class Roller:
             slot.add_task(self._update.first_state(paced=True))
 
     def _may_update(self, slot: Slot) -> bool:
-        if not slot.is_occupied and not self._update.is_active:
+        if not (slot.is_occupied or self._update.is_active or self._update.has_skipped(slot)):
             return False  # only an update restarts a slot that has finished
         # The slot of a global service can be updated only while its node is reachable.
         return not slot.key.node_id or self._residency.is_reachable(slot)

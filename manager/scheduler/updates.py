@@ -217,7 +217,7 @@ class Update:
         return self._is_rolling_back(head) and not is_active(head)
 
     def repeats(self, slot: Slot, head: Task) -> bool:
-        """Return whether a start-first update replaces a failed task despite its restart policy.
+        """Return whether a start-first update replaces a task despite its restart policy.
 
         Docker repeats such an update while an old task is left, and leaves that task only if its
         replacement has never become healthy.
@@ -226,6 +226,12 @@ class Update:
         if self.is_paused or slot.is_outdated or old is None or is_current(self._service, old):
             return False
         return old.status.state is TaskState.RUNNING and _was_never_healthy(head)
+
+    def has_skipped(self, slot: Slot) -> bool:
+        """Return whether an outdated global slot missed this update because its node was away."""
+        if not slot.key.node_id or slot.head is None or slot.is_stranded:
+            return False
+        return (slot.head.meta.created_at or 0) < self._id
 
     def must_retry(self, slot: Slot) -> bool:
         """Return whether a slot failed in an earlier update, which this one resumes."""
@@ -358,8 +364,10 @@ def _is_between_runs(slot: Slot) -> bool:
 
 
 def _was_never_healthy(task: Task) -> bool:
-    """Return whether a task was rejected, or has failed before it became healthy."""
+    """Return whether a task was rejected, or has failed or been lost before it became healthy."""
     status = task.status
+    if status.state < TaskState.RUNNING:
+        return healthy_since(task) is None
     if status.state is not TaskState.FAILED:
         return status.state is TaskState.REJECTED
     if healthy_since(task) is not None:

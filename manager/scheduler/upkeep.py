@@ -172,6 +172,8 @@ class Upkeep:
             return
         if replaces and Effect.UNDER_WAY in self._update.effects(slot):
             slot.state = replace(slot.state, settled_at=self._now)  # no task will run here
+            if slot.kept is not None:  # The old task stays, so the update has failed in this slot.
+                slot.state = replace(slot.state, failed_task=slot.state.failed_task or head.id)
         elif slot.kept is None and self._residency.is_stranded(head):
             slot.is_stranded = True
             slot.remember(vacated=True)
@@ -185,7 +187,7 @@ class Upkeep:
             if self._context.runs.gives_up(head, slot.state):
                 return None
             state = after_restart(head, slot.state, self._now)
-            if state is None and self._context.start_first and self._update.repeats(slot, head):
+            if state is None and self._is_repeated(slot, head):
                 state = after_backoff(head, slot.state)
                 # Docker begins again only after the monitoring period.
                 earliest = status_time(head) + self._update.config.monitor
@@ -193,13 +195,17 @@ class Upkeep:
             return state
         policy = restart_policy_of(head.spec)
         has_started = head.desired_state >= TaskState.RUNNING
-        if not policy.after_failure and has_started and not slot.is_outdated:
+        is_final = not policy.after_failure and has_started and not slot.is_outdated
+        if is_final and not self._is_repeated(slot, head):
             return None
         if is_active(head) and head.status.state is TaskState.SHUTDOWN:  # its node stopped it
             if has_engine_outage(self._view.nodes.get(head.node_id)):  # Treat it as down.
                 return slot.state
             return replace(slot.state, start_at=delay_start(head, slot.state) + policy.delay)
         return slot.state
+
+    def _is_repeated(self, slot: Slot, head: Task) -> bool:
+        return self._context.start_first and self._update.repeats(slot, head)
 
     def _restart(self, slot: Slot, head: Task, state: SlotState) -> None:
         """Replace a slot's current task.

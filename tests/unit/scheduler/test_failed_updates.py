@@ -184,6 +184,26 @@ def test_a_tolerant_start_first_update_tries_beyond_the_restart_limit(
     assert revisions(world) == [revision] * 3
 
 
+@pytest.mark.parametrize("loss", ["down", "drained"])
+@pytest.mark.parametrize(
+    ("behaviour", "outcome"), [("slow", ("completed", [1])), ("listens late", ("paused", [0]))]
+)
+def test_a_start_first_update_replaces_a_lost_task_unless_that_was_healthy(
+    world, loss, behaviour, outcome
+):
+    deploy(world, world.spec("web"))
+    world.set_availability(running(world)[0].node_id, NodeAvailability.PAUSE)
+    deploy(world, world.spec("web", behaviour=behaviour, start_first=True, condition="none"))
+    _, new = tasks(world)
+    if loss == "down":
+        world.cut_off(new.node_id)
+    else:
+        world.set_availability(new.node_id, NodeAvailability.DRAIN)
+    world.run(90)
+    assert (status(world), revisions(world)) == outcome
+    assert ("an old version still runs" in message(world)) is (status(world) == "paused")
+
+
 def test_a_rollback_restores_a_global_service_that_had_lost_its_nodes(world):
     deploy(world, world.spec("web", "global", condition="none"))
     for node in world.store.view.nodes:

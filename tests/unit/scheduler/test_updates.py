@@ -168,6 +168,54 @@ def test_a_global_update_skips_paused_and_excluded_nodes(world):
     assert (status(world), revisions(world)) == ("completed", [1, 1])
 
 
+@pytest.mark.parametrize("absence", ["paused", "down"])
+def test_a_skipped_node_is_updated_although_its_task_had_finished(world, absence):
+    deploy(world, world.spec("web", "global", condition="on_failure"))
+    for task in running(world):
+        end(world, task, TaskState.COMPLETE)
+    if absence == "paused":
+        world.set_availability("n2", NodeAvailability.PAUSE)
+    else:
+        world.cut_off("n2")
+    world.run(10)
+    deploy(world, world.spec("web", "global", condition="on_failure"))
+    world.run(20)
+    assert (status(world), revisions(world)) == ("completed", [1, 1])
+    if absence == "paused":
+        world.set_availability("n2", NodeAvailability.ACTIVE)
+    else:
+        world.reconnect("n2")
+    world.run(20)
+    assert (status(world), revisions(world)) == ("completed", [1, 1, 1])
+    for task in running(world):
+        end(world, task, TaskState.COMPLETE)
+    world.run(20)
+    assert len(tasks(world)) == 6
+
+
+@pytest.mark.parametrize(("mode", "is_update_later"), [("global", False), ("replicated", True)])
+def test_a_finished_slot_that_no_update_has_skipped_stays_finished(world, mode, is_update_later):
+    """A task can be outdated without an update, for example after an upgrade of the managers."""
+    for _ in range(2):
+        deploy(world, world.spec("web", mode, condition="on_failure"))
+        world.run(20)
+    for task in running(world):
+        end(world, task, TaskState.COMPLETE)
+    world.run(1)
+    spec = world.spec("web", mode, condition="on_failure")
+
+    def outdate(tx):
+        service = tx.services.require("web")
+        update = service.update_status
+        if is_update_later:
+            update = replace(update, started_at=tx.now)
+        tx.update(replace(service, spec=spec, spec_version=None, update_status=update))
+
+    world.call(outdate)
+    world.run(20)
+    assert (status(world), running(world)) == ("completed", [])
+
+
 def test_a_replacement_is_prepared_while_the_old_task_has_the_port_and_the_gpu(world):
     deploy(world, world.spec("web", "global", gpus=1, host_port=80))
     world.update("web", lambda _: world.spec("web", "global", gpus=1, host_port=80))
