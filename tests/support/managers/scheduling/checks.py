@@ -389,6 +389,8 @@ class Checker:
         record.ended, end = None, ended.status.applied_at
         if self.last_action >= end - SLACK:
             return
+        if task.meta.created_at < end and task.slot_state.moved_task == ended.id:
+            return  # it was prepared for a move, which does not wait
         if self._spec_changed[service.id] > end or ended.spec != task.spec:
             return  # an automatic rollback replaces a waiting task, like any update
         late = self._world.now() - end - revision.delay * SECOND
