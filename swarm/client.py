@@ -30,6 +30,7 @@ from swarm.api.overswarm.v1.local_pb2_grpc import LocalStub
 from swarm.api.overswarm.v1.log_pb2_grpc import LogStub
 from swarm.api.overswarm.v1.networks_pb2_grpc import NetworksStub
 from swarm.api.overswarm.v1.plans_pb2_grpc import PlansStub
+from swarm.api.overswarm.v1.projects_pb2_grpc import ProjectsStub
 from swarm.api.overswarm.v1.releases_pb2_grpc import ReleasesStub
 from swarm.api.overswarm.v1.rollouts_pb2_grpc import RolloutsStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub, SchedulerStub
@@ -85,6 +86,7 @@ class Client:
             self.logs = LogsStub(channel)
             self.log = LogStub(channel)
             self.plans = PlansStub(channel)
+            self.projects = ProjectsStub(channel)
             self.slots = SlotsStub(channel)
             self.releases = ReleasesStub(channel)
             self.rollouts = RolloutsStub(channel)

@@ -60,6 +60,8 @@ class Feature(StrEnum):
     """Support for reaching starting tasks while their service has no healthy one."""
     RELEASES = "releases"
     """Support, as a manager, for keeping the releases of projects."""
+    LIFECYCLE = "lifecycle"
+    """Support for removing a project's volumes and, as a manager, for stopped services."""
 
 
 SUPPORTED: Final = ",".join(sorted(set(Feature) - {Feature.STOP_LEASE}))

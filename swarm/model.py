@@ -413,6 +413,8 @@ class UpdateStatus:
     message: str = ""
     rebalance: bool = False
     """The update only moves tasks. Managers of earlier releases drop this field."""
+    restart: bool = False
+    """That rebalance replaces every unfinished task on its own node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -801,6 +803,7 @@ class Service:
     job_status: JobStatus | None = None
     last_edit: Edit | None = None
     rollback_target: RollbackTarget = RollbackTarget.LAST_UPDATE
+    stopped: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -840,6 +843,7 @@ class SlotState:
     move_to: str = ""
     moved_task: str = ""
     running_at: int | None = None
+    stopped: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,6 +30,7 @@ PREFIXES: Final = (
     "/overswarm.v1.Images/",
     "/overswarm.v1.Keys/",
     "/overswarm.v1.Plans/",
+    "/overswarm.v1.Projects/",
     "/overswarm.v1.Slots/",
     "/overswarm.v1.Releases/",
     "/overswarm.v1.Rollouts/",

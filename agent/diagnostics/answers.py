@@ -22,6 +22,7 @@ from agent.diagnostics.host_checks import check_host
 from agent.diagnostics.inventory import find_listeners, find_paths, find_volumes
 from agent.diagnostics.listeners import listeners
 from agent.diagnostics.packet_answers import PacketAnswers
+from agent.diagnostics.project_volumes import find_project_volumes, remove_volumes
 from agent.diagnostics.stalls import find_stalls
 from agent.diagnostics.stats import answer_stats
 from agent.diagnostics.survey import survey
@@ -94,6 +95,16 @@ class Answers:
     def stop_watches(self) -> None:
         """Begin to remove the tables that follow the doctor's test packets."""
         self._packets.watches.stop_all()
+
+    async def answer_leader(self, question: Question) -> Facts:
+        """Answer a query that the leader has sent. Only such a query may remove volumes."""
+        if question.volume_removal is not None:
+            remaining = await remove_volumes(self._member.engine, question.volume_removal)
+            return Facts(remaining_volumes=remaining)
+        if question.project_volumes is not None:
+            volumes = await find_project_volumes(self._member.engine, question.project_volumes)
+            return Facts(project_volumes=volumes)
+        return await self.answer(question)
 
     async def answer(self, question: Question) -> Facts:
         if question.find is not None:

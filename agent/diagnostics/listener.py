@@ -49,7 +49,7 @@ async def _listen(answers: Answers, session: Session) -> None:
 async def _answer(answers: Answers, session: Session, message: pb.ListenResponse) -> None:
     answer = pb.AnswerRequest(id=message.id)
     try:
-        facts = await answers.answer(codec.decode(Question, message.question))
+        facts = await answers.answer_leader(codec.decode(Question, message.question))
         answer.facts.CopyFrom(codec.encode(facts))
     except (SwarmError, OSError) as error:
         answer.error = str(error) or type(error).__name__

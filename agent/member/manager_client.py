@@ -222,7 +222,7 @@ class ManagerClient:
             }
             scheduled = {}
             for job in jobs.values():
-                if job.job_status and is_scheduled(job.job_status):
+                if job.job_status and is_scheduled(job.job_status) and not job.stopped:
                     failure = failure_of(job, await _tasks_of_run(stub, job))
                     scheduled[names[job.id]] = (job.job_status, bool(failure))
         ready: dict[str, bool] = {}

@@ -6,7 +6,7 @@ outlive tasks, scaling to 0, and ``stack rm``.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
 from typing import Final
@@ -88,6 +88,18 @@ def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str]) ->
         hostname = name_of(node)[:64] if node else ""
         homes.append(SlotHome(service=name, slot=slot, node_id=node_id, hostname=hostname))
     tx.update(replace(cluster, slot_homes=tuple(homes)))
+
+
+def forget_homes(tx: Transaction, names: Container[str], kept_nodes: Container[str]) -> None:
+    """Delete the homes of the named services that do not exist, except those on some nodes."""
+    cluster = tx.clusters.only()
+    homes = tuple(
+        home
+        for home in cluster.slot_homes
+        if home.service not in names or home.node_id in kept_nodes or tx.services.find(home.service)
+    )
+    if homes != cluster.slot_homes:
+        tx.update(replace(cluster, slot_homes=homes))
 
 
 def check_slot(view: View, service: Service, slot: int) -> None:

@@ -293,6 +293,13 @@ class Placer:
                 "place tasks of an existing service; this one may have been removed",
                 service_id=service_id,
             )
+        if service.stopped:
+            raise _refused(
+                RefusalReason.INVALID,
+                f"service {service.spec.annotations.name} is stopped",
+                "start it with 'swarm compose start'",
+                service_id=service_id,
+            )
         return service
 
     def _ingress(self, service: Service) -> Network:

@@ -76,6 +76,18 @@ def after_update(status: JobStatus, old: ServiceSpec, new: ServiceSpec, now: int
     return _started(status, now) if new.task.force_update > old.task.force_update else status
 
 
+def after_stop(status: JobStatus, spec: ServiceSpec, now: int) -> JobStatus:
+    """Return the status of a stopped job as it starts.
+
+    It does not make up for missed runs. An interrupted run continues, with a new time limit.
+    """
+    if not is_scheduled(status):
+        return status
+    if status.running:
+        status = replace(status, last_execution=now)
+    return _rescheduled(status, spec, now)
+
+
 def update_status(status: JobStatus, now: int) -> UpdateStatus | None:
     """Return the update status of a job that is being created or updated.
 

@@ -67,7 +67,9 @@ def count_tasks(view: View, service_id: str) -> TaskCounts:
     if service.job_status is not None:
         tasks = tuple(task for task in tasks if is_current(service, task))
         completed = sum(task.status.state is TaskState.COMPLETE for task in tasks)
-    if service.spec.replicated is not None:
+    if service.stopped:
+        desired = 0
+    elif service.spec.replicated is not None:
         desired = service.spec.replicated.replicas
     elif service.spec.replicated_job is not None:
         desired = job_size(service.spec).concurrent

@@ -122,7 +122,7 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
         if has_external_scheduler(tx, updated):
             needs_update = not same_tasks
         else:
-            needs_update = _has_outdated_task(tx, updated)
+            needs_update = has_outdated_task(tx, updated)
         if needs_update:
             status = UpdateStatus(
                 state=UpdateState.UPDATING, started_at=tx.now, message="update in progress"
@@ -192,13 +192,16 @@ class UpdateKind(StrEnum):
     UPDATE = "update"
     ROLLBACK = "rollback"
     REBALANCE = "rebalance"  # moves tasks, and leaves the spec alone
+    RESTART = "restart"  # a rebalance that replaces each task on its own node
 
     @classmethod
     def of(cls, service: Service) -> UpdateKind:
-        """Determine whether a service is undergoing an update, a rollback or a rebalance."""
+        """Determine whether a service is undergoing an update, or which other kind of change."""
         status = service.update_status or UpdateStatus()
         if status.state in {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED}:
             return cls.ROLLBACK
+        if status.restart:
+            return cls.RESTART
         return cls.REBALANCE if is_rebalance(status) else cls.UPDATE
 
 
@@ -273,7 +276,7 @@ def _next_spec_version(service: Service) -> Version:
     return Version(index=max([service.meta.version.index, *after]))
 
 
-def _has_outdated_task(view: View, service: Service) -> bool:
+def has_outdated_task(view: View, service: Service) -> bool:
     """Return whether any active task, or any slot's latest task, differs from the spec."""
 
     def recency(task: Task) -> tuple[bool, bool, int]:
@@ -298,6 +301,18 @@ def _store(tx: Transaction, service: Service, status: UpdateStatus | None) -> No
         job = schedules.after_update(service.job_status, old, service.spec, tx.now)
         service = replace(service, job_status=job)
         status = schedules.update_status(job, tx.now)
+    if service.stopped and has_external_scheduler(tx, service):
+        raise PreconditionError(
+            f"service {service.spec.annotations.name} is stopped: start it before you give it to"
+            " an external scheduler"
+        )
+    if service.stopped:  # Clients wait for tasks unless the update is complete.
+        status = UpdateStatus(
+            state=UpdateState.COMPLETED,
+            started_at=tx.now,
+            completed_at=tx.now,
+            message="the service was changed while it was stopped",
+        )
     service = without_superseded(replace(service, update_status=status))
     tx.update(_with_endpoint(tx, service))
 

@@ -86,6 +86,14 @@ class Diagnostics:
         return pb.Facts(stalls=[pb.Stall(part=part, seconds=seconds) for part, seconds in stalls])
 
     async def Ask(self, request: pb.AskRequest, caller: Caller) -> AsyncGenerator[pb.AskResponse]:
+        if request.question.HasField("volume_removal"):
+            raise InvalidArgumentError("a question cannot remove volumes: call RemoveVolumes")
+        async with aclosing(self.relay(request)) as answers:
+            async for answer in answers:
+                yield answer
+
+    async def relay(self, request: pb.AskRequest) -> AsyncGenerator[pb.AskResponse]:
+        """Send a query to nodes, and yield one answer for each."""
         question = required_field(request, "question")
         if question.ByteSize() > MAX_QUESTION:
             raise InvalidArgumentError(f"the question is larger than {MAX_QUESTION} bytes")

@@ -30,6 +30,7 @@ from manager.rpc.node_move import NodeMove
 from manager.rpc.one_off import OneOffJobs
 from manager.rpc.plans import Plans
 from manager.rpc.policies import Policies
+from manager.rpc.projects import Projects
 from manager.rpc.releases import Releases
 from manager.rpc.requests import StoreClient
 from manager.rpc.rollouts import Rollouts
@@ -59,6 +60,7 @@ from swarm.api.overswarm.v1 import (
     plans_pb2,
     policy_pb2,
     presence_pb2,
+    projects_pb2,
     raft_pb2,
     reachability_pb2,
     releases_pb2,
@@ -117,6 +119,7 @@ def manager_services(
         (scheduler_pb2, "Scheduler", Scheduler(client)),
         (scheduler_pb2, "ClientCertificates", ClientCertificates(client, managers)),
         (slots_pb2, "Slots", Slots(client, clock)),
+        (projects_pb2, "Projects", Projects(client, diagnostics)),
         (releases_pb2, "Releases", Releases(client, clock)),
         (rollouts_pb2, "Rollouts", Rollouts(client, clock)),
         (keys_pb2, "Keys", Keys(client, clock)),

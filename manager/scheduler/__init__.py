@@ -18,6 +18,7 @@ Start with ``scheduler``, then read ``planner``.
 - ``old_version``: detects that an earlier version keeps serving, and why.
 - ``handover``, ``deadlock``: decide when a task stops for its replacement.
 - ``absent_nodes``, ``returns``: the waits for nodes that are away or have just come back.
+- ``lifecycle``: stops, starts and restarts a service on request.
 - ``rebalance``: selects slots to move to less busy nodes.
 - ``relocation``: judges the moves of sticky and pinned replicas that an operator asks for.
 - ``storage_users``: finds the replicas that write to a node's volumes and host paths.

@@ -127,7 +127,7 @@ def _effect(view: View, service: Service, task: Task, *, is_kept: bool) -> Effec
 def _later_runs(
     view: View, service: Service, node_id: str, running: dict[int, Task]
 ) -> Iterator[Effect]:
-    if service.job_status is None or service.job_status.next_execution is None:
+    if service.stopped or service.job_status is None or service.job_status.next_execution is None:
         return
     for slot, home in homes_of(view, service.spec).items():
         if home.node_id == node_id and slot not in running:

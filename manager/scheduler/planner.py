@@ -90,6 +90,8 @@ class _Planner:
 
     def plan_slots(self, numbers: Collection[int]) -> ServicePlan | None:
         """Plan only the given slots. Return None if the whole service must be planned instead."""
+        if self._service.stopped:
+            return None
         slots = []
         for number in sorted(numbers):
             tasks = self._view.tasks.by_slot(self._service.id, number)
@@ -114,6 +116,8 @@ class _Planner:
         plan = self._plan
         groups = group_by_slot(service, self._view.tasks.by_service(service.id))
         slots = {key: self._context.slot(key, groups[key]) for key in sorted(groups)}
+        if service.stopped:
+            return self._plan_stop(slots.values())
         if self._context.runs.is_idle:
             self._context.runs.plan_next(slots.values())
             last_run = [slot for slot in slots.values() if slot.head is not None]
@@ -171,6 +175,13 @@ class _Planner:
         ):
             plan.steady = frozenset(slot.key.number for slot in wanted)
         return self._finish(slots.values())
+
+    def _plan_stop(self, slots: Collection[Slot]) -> ServicePlan:
+        for slot in slots:
+            self._upkeep.halt(slot)
+        used = [slot for slot in slots if slot.head is not None]
+        self._plan.survey = Survey(slots=slots, wanted=used)
+        return self._finish(slots)
 
     def _start(self, slots: list[Slot]) -> None:
         Starter(

@@ -14,6 +14,7 @@ from manager.cluster.tasks import is_active, status_time
 from manager.scheduler.nodes import NodeChooser
 from manager.scheduler.slots import Slot, group_by_slot
 from manager.store import Transaction, View
+from swarm.compat_messages import is_rebalance
 from swarm.contract import STICKY_LABEL
 from swarm.errors import PreconditionError
 from swarm.model import Service, SlotState, Task, TaskState, UpdateState, UpdateStatus
@@ -78,7 +79,10 @@ def start_rebalance(tx: Transaction, service: Service) -> list[Move]:
 
 
 def _why_not(view: View, service: Service) -> str:
-    state = service.update_status.state if service.update_status else None
+    status = service.update_status
+    state = status.state if status else None
+    if service.stopped:
+        return "it is stopped"
     if service.spec.replicated is None:
         return "it is not a replicated service"
     if has_external_scheduler(view, service):
@@ -92,6 +96,6 @@ def _why_not(view: View, service: Service) -> str:
         )
     if state in ACTIVE:
         return "an update or rebalance is in progress; wait until it has completed"
-    if state in PAUSED and UpdateKind.of(service) is not UpdateKind.REBALANCE:
+    if state in PAUSED and not (status and is_rebalance(status)):
         return "its update is paused; resume it or roll it back first"
     return ""

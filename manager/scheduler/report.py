@@ -17,11 +17,13 @@ from manager.cluster.tasks import (
     is_active,
     is_assigned,
     is_current,
+    is_live,
     is_on_down_node,
     may_be_running,
 )
 from manager.scheduler.plan import Survey
 from manager.scheduler.planner import plan_service
+from manager.scheduler.restarts import has_finished
 from manager.scheduler.slot_report import SCHEDULER_WAIT, SlotReporter, State
 from manager.scheduler.slots import Slot, group_by_slot, is_global
 from manager.scheduler.updates import Update
@@ -74,6 +76,11 @@ class _Reporter:
         if has_external_scheduler(self._view, self._service):
             report = self._count(tuple(self._external_slots()))
             phase, wait = self._external_progress(report)
+        elif self._service.stopped:
+            survey = plan_service(self._view, self._service, self._now).survey
+            report = self._count(tuple(map(self._stopped_slot, survey.wanted)))
+            wait = self._stop_wait(self._tasks)
+            phase = RolloutPhase.STOPPED if wait is None else RolloutPhase.STOPPING
         else:
             survey = plan_service(self._view, self._service, self._now).survey
             report = self._count(tuple(self._planned_slots(survey)))
@@ -128,6 +135,21 @@ class _Reporter:
         return ""
 
     # Services of the built-in scheduler
+
+    def _stopped_slot(self, slot: Slot) -> SlotReport:
+        state: State = SlotPhase.STOPPED, self._stop_wait(slot.tasks)
+        head = slot.head
+        if head is not None and not slot.is_outdated:
+            if has_completed_job(head) or has_finished(self._service, head):
+                state = SlotPhase.COMPLETED, None
+            elif self._is_job and ended_by_itself(head) and not is_active(head):
+                state = SlotPhase.GIVEN_UP, None
+        return self._slots.describe(slot.key, head, slot.tasks, state)
+
+    def _stop_wait(self, tasks: Sequence[Task]) -> RolloutWait | None:
+        """Return the wait for the tasks of a stopped service that may still run, if any."""
+        live = (task for task in tasks if is_live(task) and task.node_id in self._view.nodes)
+        return most_important(map(self._slots.stopping, live))
 
     def _planned_slots(self, survey: Survey) -> Iterator[SlotReport]:
         def describe(slot: Slot, state: State) -> SlotReport:

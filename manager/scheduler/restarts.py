@@ -47,10 +47,14 @@ def has_finished(service: Service, task: Task) -> bool:
 
     Clients expect a server behind a published port, so such a service never finishes.
     """
+    return MAY_FINISH in service.spec.annotations.labels and has_run_to_end(service, task)
+
+
+def has_run_to_end(service: Service, task: Task) -> bool:
+    """Return whether a task has exited with status 0, and is neither restarted nor a server."""
     spec = service.spec
     return (
         task.status.state is TaskState.COMPLETE
-        and MAY_FINISH in spec.annotations.labels
         and not restart_policy_of(task.spec).after_success
         and not (spec.endpoint and spec.endpoint.ports)
     )

@@ -313,11 +313,12 @@ def _planning_inputs(item: StoreObject | None) -> object:
             is_updated = item.slot_state is not None and item.slot_state.paced
             frees_turn = is_updated and preparing and status.healthy_at is not None
             progress = preparing or status.state, is_prepared, frees_turn
-            return item.node_id, item.desired_state, progress
+            is_marked = item.slot_state is not None and item.slot_state.stopped
+            return item.node_id, item.desired_state, progress, is_marked
         case Node():
             return item.spec, item.role, item.status, item.description
         case Service():
-            return item.spec, item.endpoint, item.update_status, item.job_status
+            return item.spec, item.endpoint, item.update_status, item.job_status, item.stopped
         case Cluster():
             return item.spec.annotations, item.slot_homes
         case Network() if mode_of(item.spec.annotations.labels) is Mode.ENFORCE:

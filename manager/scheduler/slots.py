@@ -17,6 +17,7 @@ from manager.cluster.tasks import (
     is_current,
     status_time,
 )
+from manager.scheduler.restarts import has_run_to_end
 from manager.store import View
 from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState, UpdateState
 from swarm.reports.rollout import RolloutWait
@@ -59,10 +60,10 @@ class Slot:
         kept: an earlier task that keeps running until its replacement can take over.
         is_stranded: the head is kept on a node that is down, and gets no replacement.
         is_outdated: the head does not match the service's spec, or is waiting to be moved by a
-            rebalance.
+            rebalance or replaced by a restart.
         is_backing_off: the head could not start, and is replaced after the restart delay.
         wait: what the slot's next task waits for before it can be created or assigned.
-        move_to: the node to which a rebalance moves the slot.
+        move_to: the node that the slot's next task prefers, in a rebalance, restart or start.
         state: the slot's state, including planned changes.
         changes: planned versions of existing tasks, by ID.
         new: the task that needs a node, if any.
@@ -127,6 +128,9 @@ class Slot:
             ):
                 self.is_outdated = True
                 self.move_to = self.state.move_to
+            elif not self.is_outdated and _is_to_restart(service, self.head, self.state):
+                self.is_outdated = True
+                self.move_to = self.head.node_id
 
     def stick(self, stored: SlotHome | None) -> None:
         """Pin the slot to the node that has its data.
@@ -193,8 +197,8 @@ class Slot:
 
     def add_task(self, state: SlotState) -> None:
         """Plan a new task for the slot, which takes over the slot's state."""
-        if state.move_to or state.vacated:
-            state = replace(state, move_to="", vacated=False)
+        if state.move_to or state.vacated or state.stopped:
+            state = replace(state, move_to="", vacated=False, stopped=False)
         self.state = state
         self.new = NewTask()
         self.is_outdated = False
@@ -252,6 +256,18 @@ def _is_to_move(service: Service, head: Task, state: SlotState) -> bool:
         and head.status.state is TaskState.RUNNING
         and head.desired_state is TaskState.RUNNING
         and not is_sticky(service.spec)
+    )
+
+
+def _is_to_restart(service: Service, head: Task, state: SlotState) -> bool:
+    """Return whether a restart is in progress that has yet to replace a slot's task."""
+    status = service.update_status
+    return (
+        status is not None
+        and status.restart
+        and status.state is UpdateState.UPDATING
+        and state.update != status.started_at
+        and not has_run_to_end(service, head)
     )
 
 

@@ -165,7 +165,7 @@ class Starter:
         if slot.home and only is None:
             return None
         target = nodes.get(slot.move_to)
-        if target is not None:
+        if target is not None and only is None:
             choice = chooser.choose_only(target)
             if choice is not None:
                 return choice

@@ -80,7 +80,12 @@ class Update:
         return replace(state, update=self._id, paced=paced, settled_at=None, failed_task="")
 
     def moved_state(self, state: SlotState, task_id: str) -> SlotState:
-        """Return the state of a slot that a rebalance is moving now. The restart count is kept."""
+        """Return the state of a slot that a rebalance or a restart is replacing now.
+
+        Only a rebalance keeps the restart count.
+        """
+        if self._kind is UpdateKind.RESTART:
+            state = self.first_state(paced=True)
         return replace(state, paced=True, settled_at=None, start_at=None, moved_task=task_id)
 
     @property
@@ -98,7 +103,7 @@ class Update:
         """
         head = slot.head
         state = slot.state
-        if head is None or state.update is None or slot.is_outdated:
+        if head is None or state.update is None or slot.is_outdated or state.stopped:
             return
         if state.settled_at is not None:
             head = _ended_while_moving(slot) or head

@@ -28,6 +28,7 @@ from manager.scheduler.restarts import (
     delay_start,
     delay_wait,
     ended_unstarted,
+    has_run_to_end,
 )
 from manager.scheduler.slots import Slot
 from swarm.features import Feature
@@ -126,6 +127,34 @@ class Upkeep:
         else:
             slot.remember(vacated=False)
 
+    def halt(self, slot: Slot) -> None:
+        """End the tasks of a stopped service's slot, and note whether it resumes at the start."""
+        self.reinstate(slot)
+        self.accept_outcome(slot)
+        head = slot.head
+        for task in slot.tasks:
+            is_in_use = is_active(task) or task.slot_state is not None
+            if task is not head and is_in_use and not has_completed_job(task):
+                slot.retire(task)
+        if head is not None and not self._has_result(slot, head):
+            slot.change(head, desired_state=max(TaskState.SHUTDOWN, head.desired_state))
+            slot.remember(stopped=True)
+
+    def _has_result(self, slot: Slot, head: Task) -> bool:
+        """Return whether a task has an outcome that neither a stop nor a start changes."""
+        if self._service.job_status is not None:
+            return ended_by_itself(head) or not (is_active(head) or slot.state.stopped)
+        return has_run_to_end(self._service, head) and not slot.state.vacated
+
+    def _resume(self, slot: Slot, head: Task) -> None:
+        """Replace a task that was stopped with its service, if possible on the same node."""
+        state = self._update.first_state(paced=False)
+        if self._service.job_status is not None:  # A stop gives a job no further attempts.
+            state = slot.state
+        slot.retire(head)
+        slot.add_task(state)
+        slot.move_to = head.node_id
+
     def maintain(self, slot: Slot, *, replaces: bool = True) -> None:
         """Replace a slot's current task if it has ended or must move, and stop its predecessors."""
         head = slot.head
@@ -137,6 +166,13 @@ class Upkeep:
             self._retire_others(slot, head)
         if slot.state.evicted_task:
             self._explain_eviction(slot)
+        if slot.state.stopped:
+            if self._has_result(slot, head):  # It ended before the order reached its node.
+                slot.remember(stopped=False)
+            else:
+                if replaces:
+                    self._resume(slot, head)
+                return
         if has_completed_job(head):
             if slot.state.vacated:
                 self._end_return_grace(slot, head)

@@ -71,7 +71,7 @@ FORMS: Final = {
     "IPAMOptions": "Driver! Configs",
     "IPAMConfig": "Subnet Range Gateway",
     # Services
-    "Service": "ID=id! *meta Spec! PreviousSpec Endpoint! UpdateStatus JobStatus",
+    "Service": "ID=id! *meta Spec! PreviousSpec Endpoint! UpdateStatus JobStatus Stopped",
     "JobStatus": (
         "JobIteration! LastExecution NextExecution Running LastResult"
         " LastError LastFinished LastSuccess Paused"

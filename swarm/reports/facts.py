@@ -17,6 +17,12 @@ from swarm.reports.packets import ReplyFacts, SendQuestion, WatchFacts, WatchQue
 from swarm.reports.problems import Problem
 from swarm.reports.stalls import Stall
 from swarm.reports.stats import StatsQuestion, TaskStats
+from swarm.reports.volumes import (
+    ProjectVolume,
+    ProjectVolumesQuestion,
+    RemainingVolume,
+    VolumeRemoval,
+)
 
 MAX_ANNOUNCEMENTS: Final = 10_000
 """Maximum number of endpoints in the answer to an AnnouncementsQuestion."""
@@ -159,6 +165,8 @@ class Question:
     hosts: HostsQuestion | None = None
     stalls: StallsQuestion | None = None
     announcements: AnnouncementsQuestion | None = None
+    project_volumes: ProjectVolumesQuestion | None = None
+    volume_removal: VolumeRemoval | None = None
     inventory: InventoryQuestion | None = None
     foreign: ForeignQuestion | None = None
     survey: SurveyQuestion | None = None
@@ -508,6 +516,8 @@ class Facts:
     answering: tuple[str, ...] = ()
     stalls: tuple[Stall, ...] = ()
     announcements: tuple[AnnouncementFacts, ...] = ()
+    project_volumes: tuple[ProjectVolume, ...] = ()
+    remaining_volumes: tuple[RemainingVolume, ...] = ()
     inventory: InventoryFacts | None = None
     foreign: tuple[ForeignFacts, ...] = ()
     survey: SurveyFacts | None = None

@@ -23,6 +23,7 @@ class RolloutKind(IntEnum):
     REBALANCE = 3
     RUN = 4
     SCHEDULE = 5
+    RESTART = 6
 
 
 class RolloutPhase(IntEnum):
@@ -34,6 +35,8 @@ class RolloutPhase(IntEnum):
     COMPLETE = 3
     PAUSED = 4
     FAILED = 5
+    STOPPING = 6
+    STOPPED = 7
 
 
 class SlotPhase(IntEnum):
@@ -46,6 +49,7 @@ class SlotPhase(IntEnum):
     OUTDATED = 4
     COMPLETED = 5
     GIVEN_UP = 6
+    STOPPED = 7
 
 
 class WaitCause(IntEnum):
@@ -140,6 +144,11 @@ class RolloutReport:
     @property
     def is_job(self) -> bool:
         return self.kind in {RolloutKind.RUN, RolloutKind.SCHEDULE}
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a user has stopped the service. Its last tasks may still be ending."""
+        return self.phase in {RolloutPhase.STOPPING, RolloutPhase.STOPPED}
 
     @property
     def has_given_up(self) -> bool:

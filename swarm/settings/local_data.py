@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2
@@ -61,6 +61,11 @@ def is_local_data(mount: specs_pb2.Mount) -> bool:
     driver = mount.volume_options.driver_config
     return (
         is_data(mount)
-        and driver.name in {"", "local"}
-        and not driver.options.get("type", "").startswith((*_NETWORK_FILESYSTEMS, "tmpfs"))
+        and not is_shared_storage(driver.name, driver.options)
+        and not driver.options.get("type", "").startswith("tmpfs")
     )
+
+
+def is_shared_storage(driver: str, options: Mapping[str, str]) -> bool:
+    """Return whether a volume with this driver may keep its data outside its node."""
+    return driver not in {"", "local"} or options.get("type", "").startswith(_NETWORK_FILESYSTEMS)

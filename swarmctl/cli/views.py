@@ -316,9 +316,16 @@ def _runs(job: Row) -> Iterable[tuple[str, str]]:
 
 
 def _replicas(service: Row) -> str:
+    text = _task_counts(service)
+    return f"{text} (stopped)" if service.get("Stopped") else text
+
+
+def _task_counts(service: Row) -> str:
     status = service["ServiceStatus"]
     mode = service["Spec"]["Mode"]
     text = f"{status['RunningTasks']}/{status['DesiredTasks']}"
+    if service.get("Stopped") and "Replicated" in mode:  # It keeps its number of replicas.
+        return f"{status['RunningTasks']}/{mode['Replicated'].get('Replicas', 0)}"
     if not _mode(service).endswith("job"):
         limit = service["Spec"]["TaskTemplate"].get("Placement", {}).get("MaxReplicas")
         shows_limit = limit and "Replicated" in mode and not compat_output.is_selected()

@@ -16,7 +16,9 @@ MAX_TASKS: Final = 20
 """Number of a service's most recent tasks that its detail panel shows, and of waiting slots."""
 
 _READY: Final = frozenset({SlotPhase.RUNNING, SlotPhase.COMPLETED})
-_UPDATES: Final = frozenset({RolloutKind.UPDATE, RolloutKind.ROLLBACK, RolloutKind.REBALANCE})
+_UPDATES: Final = frozenset(
+    {RolloutKind.UPDATE, RolloutKind.ROLLBACK, RolloutKind.REBALANCE, RolloutKind.RESTART}
+)
 
 
 def details_of(facts: ClusterFacts, service: Service) -> dict[str, Any]:
@@ -55,7 +57,7 @@ def _task(facts: ClusterFacts, task: Task) -> dict[str, Any]:
 
 def _rollout(report: RolloutReport | None) -> dict[str, Any] | None:
     """Describe a rollout that is not complete, with the slots that it waits for."""
-    if report is None or report.phase is RolloutPhase.COMPLETE:
+    if report is None or report.phase in {RolloutPhase.COMPLETE, RolloutPhase.STOPPED}:
         return None
     unready = [slot for slot in report.slots if slot.phase not in _READY]
     unready.sort(key=lambda slot: slot.phase is SlotPhase.OUTDATED)
@@ -83,11 +85,11 @@ def _job(facts: ClusterFacts, service: Service, status: JobStatus) -> dict[str, 
         schedule=is_scheduled(status) and labels.get(SCHEDULE_LABEL),
         zone=labels.get(TIMEZONE_LABEL, "UTC"),
         paused=status.paused,
-        running=status.running,
+        running=status.running and not service.stopped,
         result=status.last_result,
         last=_seconds(status.last_execution),
         success=_seconds(last_success(status)),
-        next=_seconds(status.next_execution),
+        next=0 if service.stopped else _seconds(status.next_execution),
     )
 
 

@@ -158,6 +158,8 @@ def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> 
             if vip.addr and vip.network_id not in ingress
         },
     }
+    if service.stopped:
+        summary["stopped"] = True
     if stack := spec.annotations.labels.get(STACK_LABEL):
         summary["stack"] = stack
     for key, label in (("allow", ALLOW), ("outbound", OUTBOUND)):
@@ -172,7 +174,7 @@ def _service(service: Service, facts: ClusterFacts, ingress: Container[str]) -> 
         for task in tasks
         if task.status.err and task.status.timestamp and (not is_complete or task.spec == spec.task)
     ]
-    if errors:
+    if errors and not service.stopped:
         last = max(errors, key=lambda task: task.status.timestamp or 0)
         summary["error"] = last.status.err
         summary["failed"] = {

@@ -40,6 +40,8 @@ def parse_report(document: dict[str, Any]) -> RolloutReport:
 
 def describe_progress(report: RolloutReport) -> str:
     """Return one line such as ``1 of 2 tasks running (waiting for the restart delay)``."""
+    if report.is_stopped:
+        return "stopped" if report.wait is None else f"stopping ({report.wait.text})"
     if report.kind is RolloutKind.SCHEDULE:
         return report.message
     if 0 < report.wanted == report.finished:
@@ -83,7 +85,7 @@ def has_converged(report: RolloutReport, *, is_rollback: bool) -> bool:
         PreconditionError: it has failed, is stuck with an old version, or was rolled back although
             ``is_rollback`` is false.
     """
-    if report.kind is RolloutKind.SCHEDULE:
+    if report.kind is RolloutKind.SCHEDULE or report.is_stopped:
         return True
     is_over = report.phase not in {RolloutPhase.UPDATING, RolloutPhase.PAUSED}
     if report.kind is RolloutKind.ROLLBACK and is_over and not is_rollback:

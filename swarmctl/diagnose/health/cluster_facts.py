@@ -124,7 +124,9 @@ class ClusterFacts:
         expected = [task for task in tasks if not task.node_id or task.node_id in self._reporting]
         slots = {task.slot or task.node_id or task.id for task in expected}
         desired = len(slots)
-        if replicated:
+        if service.stopped:
+            desired = 0
+        elif replicated:
             desired = max(replicated.replicas - self.count_finished(service), 0)
         return sum(map(self.is_running, tasks)), desired
 

@@ -43,6 +43,8 @@ def judge_services(facts: ClusterFacts) -> Iterator[Check]:
     for service in sorted(
         facts.services.values(), key=lambda service: service.spec.annotations.name
     ):
+        if service.stopped:
+            continue
         waiting = list(_judge_homes(facts, service))
         if service.job_status is None:
             progress = _judge_tasks(facts, service, explained=len(waiting))
@@ -60,6 +62,8 @@ def all_is_well(facts: ClusterFacts) -> str:
     services = facts.services_by_name.items()
     if finished := [name for name, service in services if facts.count_finished(service)]:
         text += f"; finished with exit status 0: {listed(finished)}"
+    if stopped := [name for name, service in services if service.stopped]:
+        text += f"; stopped: {listed(stopped)}"
     return text
 
 
@@ -91,7 +95,11 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
             f"deploy a version that works, or fix the cause and run 'swarm service update {name}'",
             "old-version",
         )
-    if update and update.state is UpdateState.PAUSED and service.previous_spec:
+    if update and update.state is UpdateState.PAUSED and update.restart:
+        text = f"the restart of {name} is paused: {update.message}"
+        fix = f"see 'swarm service logs {name}', remove the cause, and run 'swarm compose restart'"
+        yield warning("services", text, fix, "update-paused")
+    elif update and update.state is UpdateState.PAUSED and service.previous_spec:
         command = f"swarm service rollback {name}"
         advice = f"deploy a version that works, or run '{command}'"
         last = report.last_failure if report else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias
 
@@ -15,6 +16,7 @@ from swarm.docker.convert import Json, fields, to_json, to_text
 from swarm.docker.defaults import with_defaults
 from swarm.docker.jobs import job_size
 from swarm.identity.ids import ID_LENGTH
+from swarm.settings.policy import STACK_LABEL
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.handlers.networks import resolve_targets
 from swarmctl.engineapi.request import Call, labels_of, read_spec
@@ -150,6 +152,12 @@ async def update(call: Call) -> Response:
         keeps_previous=call.flag("keepsPrevious"),
     )
     updated = (await call.daemon.control.UpdateService(request)).service
+    if updated.stopped and not call.flag("willStart"):
+        stack = shlex.quote(updated.spec.annotations.labels.get(STACK_LABEL, "STACK"))
+        warnings.append(
+            f"service {updated.spec.annotations.name} stays stopped: the change takes effect after"
+            f" 'swarm compose -p {stack} start'"
+        )
     warnings += unstick_warnings(service.spec, updated.spec)
     replaces_spec = rollback == "previous" or is_deployment(call, spec)
     warnings += access_warnings(service.spec, updated.spec, replaces_spec=replaces_spec)

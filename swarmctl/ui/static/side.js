@@ -50,7 +50,7 @@ function serviceRow(service, view) {
   return html`<tr>
     <td><button data-id="${service.id}" title="${service.name}">${shortName(service)}</button>${service.ports?.length > 0 && html` <span class="soft">port ${service.ports.join(', ')}</span>`}
     <td class="soft">${service.addresses?.[view.network] ?? Object.values(service.addresses ?? {})[0]}
-    <td>${service.job?.failed ? html`<b class="warn">failed</b>` : service.job && !service.wanted ? html`<span class="soft">${service.job.paused ? 'paused' : 'idle'}</span>`
+    <td>${service.stopped ? html`<span class="soft">stopped</span>` : service.job?.failed ? html`<b class="warn">failed</b>` : service.job && !service.wanted ? html`<span class="soft">${service.job.paused ? 'paused' : 'idle'}</span>`
       : service.running < service.wanted ? html`<b class="warn">${service.running} of ${service.wanted}</b>` : service.running}</tr>`
 }
 
@@ -109,7 +109,7 @@ function selected(model, id) {
     container: () => [
       fact('State', isBroken(object) ? html`<b class="warn">${object.state}${object.error && `: ${object.error}`}</b>` : object.state),
       addresses, fact('Service', model.service.get(object.service)?.name)],
-    service: () => [fact('Stack', object.stack), addresses, fact('Ports', object.ports?.join(', ')), (!object.job || object.wanted > 0) && fact('Running', `${object.running} of ${object.wanted}`)],
+    service: () => [fact('Stack', object.stack), addresses, fact('Ports', object.ports?.join(', ')), object.stopped ? fact('State', 'stopped') : (!object.job || object.wanted > 0) && fact('Running', `${object.running} of ${object.wanted}`)],
     party: () => [],
     host: () => [
       fact('Address', object.address), fact('Role', object.role), fact('State', object.state !== 'ready' ? html`<b class="bad">${object.state}</b>` : object.state),

@@ -30,6 +30,7 @@ from swarm.api.docker.swarmkit import (
 from swarm.api.overswarm.v1 import (
     exec_pb2,
     plans_pb2,
+    projects_pb2,
     raft_pb2,
     rollouts_pb2,
     scheduler_pb2,
@@ -56,6 +57,7 @@ SERVICES = [
         rollouts_pb2,
         scheduler_pb2,
         plans_pb2,
+        projects_pb2,
         slots_pb2,
         grpc_health_pb2,
         reflection_pb2,
@@ -109,6 +111,7 @@ TABLE = {
     "Releases/*": {"manager"},
     "Rollouts/*": {"manager"},
     "Plans/*": {"manager"},
+    "Projects/*": {"manager"},
     "Slots/*": {"manager"},
     "grpc.health.v1.Health/*": {"worker", "scheduler", "deployer", "manager"},
     "grpc.reflection.v1alpha.ServerReflection/*": {"worker", "scheduler", "deployer", "manager"},

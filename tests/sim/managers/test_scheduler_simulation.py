@@ -9,7 +9,16 @@ from unittest.mock import patch
 import pytest
 from support.harness import seeds
 from support.lab.releases import PROJECT, Release
-from support.managers.scheduling import exits, moves, outages, reports, scenario, versions, waits
+from support.managers.scheduling import (
+    exits,
+    moves,
+    outages,
+    reports,
+    scenario,
+    stops,
+    versions,
+    waits,
+)
 from support.managers.scheduling.queries import deploy, running
 from support.managers.scheduling.simulated_swarm import running_world
 
@@ -249,3 +258,9 @@ def test_the_checks_find_the_waits_of_release_0_5(tmp_path):
     failures = subprocess.check_output(command, text=True)
     for rule in ("an update never ends", waits.SILENT, waits.UNTRUE):
         assert rule in failures
+
+
+@pytest.mark.parametrize("block", seeds.blocks(quick=10, long=60, size=60))
+def test_stopped_services_stay_stopped_and_start_again(block):
+    for seed in block:
+        stops.simulate_stops(seed)

@@ -43,7 +43,7 @@ def simulate(seed, checker=Checker):
     with running_world(
         seed, nodes=2 + seed % 2, history=(1, 2, 5)[seed % 3], checker=checker
     ) as world:
-        user = _User(world, has_extensions=seed % 10 in {1, 2, 3, 4, 6})
+        user = User(world, has_extensions=seed % 10 in {1, 2, 3, 4, 6})
         world.latency = world.rng.choice((0, 0, 40))
         if seed % 7 == 3:
             world.agents.workers = {"n1": Worker.V0_9, "n2": Worker.DOCKER}
@@ -106,7 +106,7 @@ def _with_first_release(node):
     )
 
 
-class _User:
+class User:
     """Deploys services, and causes faults.
 
     With ``has_extensions``, also uses what Docker does not have.
