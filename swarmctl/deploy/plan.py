@@ -10,7 +10,7 @@ from enum import Enum, StrEnum, auto
 from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
-from swarm.reports.rollout import RolloutPhase
+from swarm.reports.rollout import RolloutPhase, RolloutReport
 from swarmctl.deploy.changes import FOR_NEW_TASKS, changed_settings, replaces_tasks
 from swarmctl.deploy.files import new_files
 from swarmctl.deploy.model import IMAGE_LABEL, ClusterState, Stack, StackService
@@ -26,12 +26,16 @@ _VIRTUAL_ADDRESSES: Final = (
 
 
 class Action(StrEnum):
-    """What a deployment does to a service. ``UPDATE`` leaves its running tasks alone."""
+    """What a deployment does to a service. ``UPDATE`` leaves its running tasks alone.
+
+    ``START`` only starts a stopped service, which the other changes do too.
+    """
 
     CREATE = "create"
     RESTART = "restart"
     UPDATE = "update"
     RUN = "run"
+    START = "start"
     KEEP = "keep"
 
 
@@ -58,6 +62,7 @@ class Step:
 
     @property
     def starts_tasks(self) -> bool:
+        """Whether the step runs something anew. Resuming a stopped service does not count."""
         return self.action in {Action.CREATE, Action.RESTART, Action.RUN}
 
 
@@ -76,6 +81,11 @@ def plan(stack: Stack, cluster: ClusterState) -> list[Step]:
                 job.action = Action.RUN
                 job.reason = f"before {step.service.name}"
     for step in steps.values():
+        deployed = cluster.services.get(step.service.name)
+        if deployed is not None and deployed.stopped:
+            step.reason = "; ".join(filter(None, (step.reason, "it is stopped")))
+            if step.action is Action.KEEP:
+                step.action = Action.START
         step.start = _start(step, cluster)
     return list(steps.values())
 
@@ -138,7 +148,7 @@ def _step(service: StackService, cluster: ClusterState) -> Step:
     if runs_once(spec):
         if changes:
             return Step(service, Action.RUN, reason)
-        if report is None or report.phase is not RolloutPhase.COMPLETE:
+        if report is None or not has_succeeded(report):
             return Step(service, Action.RUN, "its last run has not succeeded")
     elif not is_job(spec):
         # Managers start a slot that has ended only if its task's spec changes.
@@ -149,13 +159,18 @@ def _step(service: StackService, cluster: ClusterState) -> Step:
             reasons = [reason] if changes else []
             reason = "; ".join([*reasons, "its tasks have stopped"])
             return Step(service, Action.RESTART, reason, force=True)
-        if deployed.update_status.state in _PAUSED:
+        if deployed.update_status.state in _PAUSED and not deployed.stopped:
             return Step(service, Action.RESTART, "resumes its paused update")
     if FOR_NEW_TASKS.issuperset(changes):
         reason += ", for new tasks"
     elif "placement" in changes:
         reason += "; no running task moves"
     return Step(service, Action.UPDATE, reason) if changes else Step(service, Action.KEEP)
+
+
+def has_succeeded(job: RolloutReport) -> bool:
+    """Return whether the latest run of a job has succeeded, even if it was stopped since."""
+    return job.phase is RolloutPhase.COMPLETE or (job.is_stopped and 0 < job.ready >= job.wanted)
 
 
 def _start(step: Step, cluster: ClusterState) -> Start:
@@ -165,11 +180,18 @@ def _start(step: Step, cluster: ClusterState) -> Start:
         return Start.WHEN_READY
     if step.action is Action.KEEP:
         return Start.EAGER
-    if step.action is not Action.CREATE:
+    if step.action not in {Action.CREATE, Action.START}:
         states = {task.status.state for task in cluster.tasks_of(service.name)}
         # With a failure action, an early crash would end the update.
         if types_pb2.TASK_STATE_RUNNING in states or not service.resumes:
             return Start.WHEN_READY
+    return first_start(spec)
+
+
+def first_start(spec: specs_pb2.ServiceSpec) -> Start:
+    """Return what a service that has no running task needs of its dependencies."""
+    if is_job(spec):
+        return Start.WHEN_READY
     policy = spec.task.restart
     is_server = policy.condition == specs_pb2.RESTART_CONDITION_ANY or bool(spec.endpoint.ports)
     is_retried = policy.condition != specs_pb2.RESTART_CONDITION_NONE and not policy.max_attempts

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.api.docker.swarmkit.types_pb2 import UPDATE_STATE_PAUSED, UPDATE_STATE_UPDATING
 from swarm.api.overswarm.v1.releases_pb2 import Release, ReleaseContent, ReleasedService
 from swarm.reports.releases import is_good
 from swarm.reports.rollout import RolloutKind, RolloutPhase
 from swarmctl.deploy.changes import changed_settings
 from swarmctl.deploy.model import ClusterState, Stack, StackService
 from swarmctl.deploy.specs import copy_of, is_job
+
+_UNFINISHED: Final = (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
 
 
 def is_release(stack: Stack, cluster: ClusterState, releases: Sequence[Release]) -> bool:
@@ -59,6 +63,8 @@ def unproven_services(cluster: ClusterState, releases: Sequence[Release]) -> set
         if report.phase is RolloutPhase.COMPLETE or report.kind is RolloutKind.ROLLBACK:
             continue
         is_unfinished = report.phase in {RolloutPhase.UPDATING, RolloutPhase.PAUSED}
+        if report.is_stopped:
+            is_unfinished = cluster.services[name].update_status.state in _UNFINISHED
         if (is_unfinished and report.kind is RolloutKind.UPDATE) or not _last_is_good(releases):
             names.add(name)
     return names

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from graphlib import TopologicalSorter
 
-from swarm.api.overswarm.v1.releases_pb2 import Release, ReleaseContent, ReleasedService
-from swarm.docker.convert import Json
+from swarm.api.overswarm.v1.releases_pb2 import Release, ReleaseContent
 from swarm.errors import PreconditionError
 from swarm.reports.releases import default_target
 from swarmctl.deploy.changes import changed_settings
 from swarmctl.deploy.conflicts import check_restored
 from swarmctl.deploy.data import local_data
+from swarmctl.deploy.dependencies import dependencies_among, release_graph
 from swarmctl.deploy.files import used_files
 from swarmctl.deploy.model import ClusterState, Report, Stack, StackService
 from swarmctl.deploy.releases import finished_services
 from swarmctl.deploy.rollback_data import keep_secrets, keep_with_data
 from swarmctl.deploy.specs import copy_of, runs_once
-
-_Dependencies = dict[str, Json]
 
 
 def choose_release(project: str, releases: Sequence[Release], number: int | None) -> Release:
@@ -66,7 +64,8 @@ def restore(
         stack.report.warnings.extend(report.warnings)
         stack.report.errors.extend(report.errors)
         services[name] = service
-    graph = {name: _dependencies(name, released, services) for name in sorted(services)}
+    recorded = release_graph(content)
+    graph = {name: dependencies_among(recorded, name, services) for name in sorted(services)}
     for name in TopologicalSorter(graph).static_order():
         services[name].dependencies = graph[name]
         stack.services[name] = services[name]
@@ -95,21 +94,6 @@ def _job_note(*, exists: bool) -> str:
     if exists:
         return "is not run, so it keeps its present spec"
     return "is not restored, because that would run it"
-
-
-def _dependencies(
-    name: str, released: Mapping[str, ReleasedService], services: Mapping[str, StackService]
-) -> _Dependencies:
-    """Return the ``services`` that one depends on, directly or through jobs that are skipped."""
-    entries: _Dependencies = {}
-    for dependency in released[name].dependencies:
-        other = dependency.service
-        if other in services:
-            entries[other] = {"condition": dependency.condition, "restart": dependency.restart}
-        elif other in released:
-            for indirect in _dependencies(other, released, services):
-                entries.setdefault(indirect, {"condition": "service_healthy", "restart": False})
-    return entries
 
 
 def _check_files(service: StackService, cluster: ClusterState, report: Report) -> None:

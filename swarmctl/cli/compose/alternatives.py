@@ -6,6 +6,7 @@ from typing import Final
 
 _OF_COMPOSE: Final = "it needs no swarm, so use 'docker compose {name}'"
 _IN_FILE: Final = "set it in the Compose file, and run 'swarm compose up'"
+_GRACE_PERIOD: Final = "set stop_grace_period in the file, or limit the wait with --wait-timeout"
 _DEPLOY_FIRST: Final = "a one-off task has the deployed image, so run 'swarm compose up' first"
 
 _COMMANDS: Final = {
@@ -50,9 +51,15 @@ _FLAGS: Final = {
         "--no-start": "use --dry-run for the plan, or 'swarm compose stop' afterwards",
         "-V --renew-anon-volumes": "use 'swarm compose down -v' first, which removes all volumes",
         "--scale": "set deploy.replicas in the file, or use 'swarm service scale'",
-        "-t --timeout": "set stop_grace_period in the file, or limit the wait with --wait-timeout",
+        "-t --timeout": _GRACE_PERIOD,
         "-w --watch": "run 'swarm compose up' after each change",
         "-y --yes": "omit it; nothing is asked",
+    },
+    "stop": {"-t --timeout": _GRACE_PERIOD},
+    "restart": {"-t --timeout": _GRACE_PERIOD},
+    "down": {
+        "-t --timeout": _GRACE_PERIOD,
+        "--rmi": "use 'swarm image rm' afterwards, and 'docker image prune' on the nodes",
     },
     "ps": {"--orphans": "omit it; all deployed services are listed unless you name some"},
     "exec": {

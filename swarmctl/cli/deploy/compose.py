@@ -73,7 +73,11 @@ class Compose:
 
     def name(self) -> str:
         """Return the project's name."""
-        return str(self._config(self._selection.arguments(), self._stdin)["name"])
+        return str(self.config()["name"])
+
+    def config(self) -> Json:
+        """Return the project as Compose prints it, without reading its secrets and configs."""
+        return self._config(self._selection.arguments(), self._stdin)
 
     def build(self, keys: Sequence[str], *, pull: bool) -> None:
         """Build the images of some services, with Compose's output on stderr."""

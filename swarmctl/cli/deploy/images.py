@@ -268,8 +268,9 @@ class Images:
         return max(found, key=lambda pinned: len(pinned.platforms))  # Podman also lists a variant
 
     def _runs(self, key: str) -> bool:
-        counts = self.cluster.counts[self.project.service_name(key)]
-        return bool(counts.running or counts.completed)
+        name = self.project.service_name(key)
+        counts = self.cluster.counts[name]
+        return bool(counts.running or counts.completed or self.cluster.services[name].stopped)
 
     def _deployed(self, key: str) -> PinnedImage | None:
         """Return a service's deployed image, if it was pinned from the name now in the file."""

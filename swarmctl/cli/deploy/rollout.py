@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 import click
 
@@ -16,9 +16,9 @@ from swarm.process.daemon_socket import DaemonUnreachableError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.failure import describe_task, describe_unreachable
 from swarmctl.cli.deploy.order import Order
-from swarmctl.cli.deploy.submit import Submitter
 from swarmctl.cli.deploy.watch import Watch
 from swarmctl.cli.services.wait import POLL_INTERVAL
+from swarmctl.deploy.model import ClusterState
 from swarmctl.deploy.plan import Action, Step
 from swarmctl.text import printable
 
@@ -35,13 +35,32 @@ TRANSIENT: Final = (
 """Errors that a restart of the daemon or a change of leader can cause."""
 
 
+class StepSubmitter(Protocol):
+    """Sends the request for a step, as :class:`~swarmctl.cli.deploy.submit.Submitter` does."""
+
+    cluster: ClusterState
+
+    def submit(self, step: Step) -> bool:
+        """Send a step's request. Return False if an earlier run must end first."""
+
+    def is_stored(self, step: Step, stored: ServiceSpec) -> bool:
+        """Return whether a service's stored spec is the one that its step wants."""
+
+
 @dataclass(kw_only=True)
 class Rollout:
-    """Submits services and waits for them. Their prerequisites must exist."""
+    """Submits services and waits for them. Their prerequisites must exist.
+
+    Attributes:
+        timeout_option: the flag by which the user sets the time limit.
+        keeps_specs: a service that has started too early gets no forced update.
+    """
 
     api: Api
-    submitter: Submitter
+    submitter: StepSubmitter
     steps: list[Step]
+    timeout_option: str = "--timeout"
+    keeps_specs: bool = False
     _order: Order = field(init=False)
     _shown: dict[str, str] = field(default_factory=dict)
 
@@ -64,7 +83,9 @@ class Rollout:
                 names = [step.service.name for step in unfinished]
                 name = min(names, key=self._order.is_ready)
                 status = self._shown.get(name, "not started")
-                raise self._failure(name, f"not ready after {timeout:g}s (--timeout): {status}")
+                raise self._failure(
+                    name, f"not ready after {timeout:g}s ({self.timeout_option}): {status}"
+                )
             has_progressed = shown != self._shown
             interval = POLL_INTERVAL if has_progressed else min(interval * 1.5, MAX_POLL_INTERVAL)
             time.sleep(interval)
@@ -89,7 +110,8 @@ class Rollout:
             return
         stored = self.api.get(path("services", name))
         is_stored = self.submitter.is_stored(step, from_json(ServiceSpec, stored["Spec"]))
-        is_ahead = step.starts_tasks and not self._order.has_dependencies(name)
+        may_repeat = step.starts_tasks and not self.keeps_specs
+        is_ahead = may_repeat and not self._order.has_dependencies(name)
         watch = Watch(stored, resumes=step.service.resumes, is_ahead=is_ahead)
         self._order.add(name, watch, time.monotonic())
         if not is_stored:

@@ -58,6 +58,10 @@ class Selection:
                 return str(directory)
         return str(current)
 
+    def has_default_file(self) -> bool:
+        """Return whether the project's directory has a file that Compose finds by itself."""
+        return any(Path(self.directory(), name).exists() for name in _DEFAULT_FILES)
+
     def plain_name(self) -> str | None:
         """Return the project's name, or None if only Compose can tell, as when it has variables.
 

@@ -11,6 +11,7 @@ from secrets import token_hex
 from swarm.api.docker.swarmkit.control_pb2 import ListServicesRequest
 from swarm.api.docker.swarmkit.objects_pb2 import Service
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
+from swarm.api.overswarm.v1.projects_pb2 import StartServiceRequest
 from swarm.api.overswarm.v1.rollouts_pb2 import SupersedeRollbackTargetsRequest
 from swarm.api.overswarm.v1.slots_pb2 import ReleaseSlotRequest
 from swarm.client import Client
@@ -126,7 +127,19 @@ class Submitter:
         self._has_limited_rollbacks = False
 
     def submit(self, step: Step) -> bool:
-        """Create or update a step's service. Return False if an earlier run must end first."""
+        """Create or update a step's service. Return False if an earlier run must end first.
+
+        A stopped service is then started.
+        """
+        if not self._change(step):
+            return False
+        deployed = self.cluster.services.get(step.service.name)
+        if deployed is not None and deployed.stopped:
+            self.check_lock()
+            self.client.projects.StartService(StartServiceRequest(service_id=deployed.id))
+        return True
+
+    def _change(self, step: Step) -> bool:
         service = step.service
         if not self._is_needed(step):
             return True
@@ -180,7 +193,8 @@ class Submitter:
     def _is_needed(self, step: Step) -> bool:
         """Return whether a step sends a spec. Renewing credentials does, but restarts nothing."""
         spec = step.service.spec
-        return step.action is not Action.KEEP or (bool(self._login(spec)) and not runs_once(spec))
+        is_change = step.action not in {Action.KEEP, Action.START}
+        return is_change or (bool(self._login(spec)) and not runs_once(spec))
 
     def is_stored(self, step: Step, stored: ServiceSpec) -> bool:
         """Return whether a service's stored spec is the one that its step wants."""
@@ -228,7 +242,7 @@ class Submitter:
         target = path("services", "create", policyChecked=1)
         if deployed is not None:
             version = deployed.meta.version.index
-            query = {"version": version, "policyChecked": 1}
+            query = {"version": version, "policyChecked": 1, "willStart": 1}
             if step.service.name in self.unproven:
                 query["keepsPrevious"] = 1
             target = path("services", deployed.id, "update", **query)

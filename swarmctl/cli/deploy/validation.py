@@ -55,7 +55,7 @@ def _services(cluster: ClusterState, steps: list[Step]) -> Iterator[PlannedChang
         order.add(name, *step.service.dependencies, *step.service.waits_for)
     for name in order.static_order():
         step = by_name[name]
-        if step.action is Action.KEEP:
+        if step.action in {Action.KEEP, Action.START}:
             continue
         for replaced in sorted(step.service.replaces):
             yield PlannedChange(removed_service=replaced)

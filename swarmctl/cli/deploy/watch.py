@@ -125,6 +125,8 @@ class Watch:
             PreconditionError: the new version has failed.
         """
         self.is_ready = self.is_done = self.has_recovered = False
+        if report.is_stopped:
+            raise PreconditionError("something else has stopped the service")
         if report.is_job and SCHEDULE_LABEL in self._spec["Labels"]:
             self.text = "scheduled"
             self.is_ready = self.is_done = True

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import tempfile
 from abc import ABC, abstractmethod
@@ -15,10 +14,10 @@ from pathlib import Path
 from unittest.mock import patch
 
 from support.docker.mixed import engine_lab
+from support.lab.reboots import cut_power
 from support.projects.engines import Engine
 from support.projects.model import Project, Version
 from swarm.linux import libc
-from swarmctl.lab import hosts, processes
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import destroy_engines, start_engines
 from swarmctl.lab.processes import TIMEOUT_FACTOR
@@ -63,25 +62,9 @@ class Site(ABC):
 
     def reboot(self) -> None:
         """Cut the power of all hosts, and start them again. Only their disks stay."""
-        state = self.lab.state
         for engine in self.engines:
             engine.close()
-            state.engine_socket(engine.host).unlink()  # Otherwise, its containers would be removed.
-        for engine in self.engines:
-            processes.kill_all(state, engine.host)
-        for engine in self.engines:
-            with tempfile.TemporaryDirectory() as keep:
-                folder = state.state_dir(engine.host)
-                disk = shutil.move(folder, keep) if folder.exists() else None
-                hosts.remove_host(state, engine.host)
-                hosts.create_host(state, state.require(engine.host))
-                if disk:
-                    shutil.rmtree(folder, ignore_errors=True)
-                    shutil.move(disk, folder)
-        for engine in self.engines:
-            # As under systemd, the network plugin is there before the engine asks for it.
-            if state.require(engine.host).role != "bare":
-                self.lab.start(engine.host)
+        cut_power(self.lab, [engine.host for engine in self.engines])
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda engine: engine.restart(*_CHEAP_STORAGE), self.engines))
 

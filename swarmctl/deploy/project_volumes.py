@@ -1,0 +1,144 @@
+"""Decides which volumes and homes ``swarm compose down --volumes`` removes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final
+
+from swarm.api.docker.swarmkit import specs_pb2
+from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
+from swarm.reports.volumes import ProjectVolume
+from swarm.settings.local_data import is_local_data
+from swarm.settings.policy import STACK_LABEL
+from swarmctl.deploy.model import Project
+from swarmctl.deploy.specs import mounts_of
+
+_ANONYMOUS: Final = re.compile(r".+_[0-9a-f]{8}_\d*")
+"""Matches the names that ``swarm deploy`` gives to anonymous volumes."""
+
+_PLACEHOLDER: Final = re.compile(r"\{\{.*?\}\}")
+
+
+@dataclass(frozen=True, kw_only=True)
+class VolumeChoice:
+    """What is known about a project's volumes.
+
+    Attributes:
+        project: its name.
+        removed: the specs of the services that are being removed.
+        others: those of all other services of the swarm.
+        file: its Compose file, if one was selected.
+        is_whole: whether the whole project is removed, and not only some services.
+    """
+
+    project: str
+    removed: Collection[ServiceSpec]
+    others: Collection[ServiceSpec]
+    file: Project | None
+    is_whole: bool
+
+    @cached_property
+    def names(self) -> set[str]:
+        """The names of the volumes that the services mount, or that the file declares."""
+        names = {mount.source for mount in _volumes(self.removed)} | self._declared.keys()
+        return {name for name in names if "{{" not in name}
+
+    @property
+    def own_names(self) -> list[str]:
+        """The names of the volumes that would be removed wherever they exist."""
+        volumes = (ProjectVolume(name=name) for name in sorted(self.names))
+        return [item.name for item in volumes if self.concerns(item) and not self.why_kept(item)]
+
+    @property
+    def may_have_volumes(self) -> bool:
+        """Whether a node that cannot be asked may have one of the project's volumes."""
+        is_known = bool(self.removed) or self.file is not None
+        return (
+            not is_known or bool(self.own_names) or any(map(self._is_own, _volumes(self.removed)))
+        )
+
+    def concerns(self, volume: ProjectVolume) -> bool:
+        """Return whether a volume is worth a line, be it removed or kept."""
+        if self.is_whole and (volume.project == self.project or volume.name in self._declared):
+            return True
+        return bool(_mounting(self.removed, volume.name))
+
+    def why_kept(self, volume: ProjectVolume) -> str:
+        """Return why a volume that :meth:`concerns` the project stays, or an empty string."""
+        mounts = _mounting(self.removed, volume.name)
+        if self._declared.get(volume.name) or not all(map(self._is_own, mounts)):
+            return "it is external"
+        if volume.is_shared:
+            return "it is shared storage"
+        if volume.project not in {"", self.project}:
+            return f"it belongs to project {volume.project}"
+        for spec in self.others:
+            if _mounting([spec], volume.name):
+                return f"service {spec.annotations.name} uses it"
+        is_named = mounts or volume.name in self._declared or _ANONYMOUS.fullmatch(volume.name)
+        if self.file is not None and not is_named:
+            return "the Compose file does not name it"
+        return ""
+
+    def homeless(self, with_homes: Iterable[str], found: Collection[ProjectVolume]) -> set[str]:
+        """Return those of the services ``with_homes`` that leave no data on their nodes.
+
+        The services of a project that is gone are known only by their names.
+        """
+        kept = [volume for volume in found if self.concerns(volume) and self.why_kept(volume)]
+        local = [volume.name for volume in kept if not volume.is_shared]
+        specs = {spec.annotations.name: spec for spec in self.removed}
+        longer = tuple(f"{volume.project}_" for volume in found if self._is_longer(volume.project))
+        names = set()
+        for name in with_homes:
+            if spec := specs.get(name):
+                is_bound = any(map(_is_host_data, mounts_of(spec)))
+                if not (is_bound or any(_mounting([spec], volume) for volume in local)):
+                    names.add(name)
+            elif self.is_whole and not local and self._was_service(name, longer):
+                names.add(name)
+        return names
+
+    def _was_service(self, name: str, longer: tuple[str, ...]) -> bool:
+        if self.file is None:
+            return name.startswith(f"{self.project}_") and not name.startswith(longer)
+        for key, service in self.file.services.items():
+            if self.file.service_name(key) == name:
+                mounts = service.get("volumes", ())
+                return all(entry["type"] != "bind" or entry.get("read_only") for entry in mounts)
+        return False
+
+    def _is_longer(self, project: str) -> bool:
+        return project.startswith(f"{self.project}_")
+
+    def _is_own(self, mount: Mount) -> bool:
+        return mount.volume_options.labels.get(STACK_LABEL) == self.project
+
+    @cached_property
+    def _declared(self) -> dict[str, bool]:
+        """Whether each volume of the file is external, by its name."""
+        volumes = (self.file.config.get("volumes") or {}) if self.file else {}
+        return {volume["name"]: bool(volume.get("external")) for volume in volumes.values()}
+
+
+def _volumes(specs: Iterable[ServiceSpec]) -> list[Mount]:
+    mounts = (mount for spec in specs for mount in mounts_of(spec))
+    return [mount for mount in mounts if mount.type == specs_pb2.MOUNT_TYPE_VOLUME and mount.source]
+
+
+def _mounting(specs: Iterable[ServiceSpec], volume: str) -> list[Mount]:
+    """Return the mounts that may lead to a volume. A placeholder stands for any text."""
+    mounts = []
+    for spec in specs:
+        for mount in _volumes([spec]):
+            source = re.sub(r"\{\{\s*\.Service\.Name\s*\}\}", spec.annotations.name, mount.source)
+            if re.fullmatch(".*".join(map(re.escape, _PLACEHOLDER.split(source))), volume):
+                mounts.append(mount)
+    return mounts
+
+
+def _is_host_data(mount: Mount) -> bool:
+    return mount.type == specs_pb2.MOUNT_TYPE_BIND and is_local_data(mount)

@@ -1,0 +1,35 @@
+"""Reboots the hosts of a lab."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Sequence
+
+from swarmctl.lab import hosts, processes
+from swarmctl.lab.cluster import Lab
+
+
+def cut_power(lab: Lab, names: Sequence[str]) -> None:
+    """Cut the power of hosts with engines, and start their daemons again. Only their disks stay.
+
+    The caller starts the engines.
+    """
+    state = lab.state
+    for name in names:
+        state.engine_socket(name).unlink()  # Otherwise, its containers would be removed.
+    for name in names:
+        processes.kill_all(state, name)
+    for name in names:
+        with tempfile.TemporaryDirectory() as keep:
+            folder = state.state_dir(name)
+            disk = shutil.move(folder, keep) if folder.exists() else None
+            hosts.remove_host(state, name)
+            hosts.create_host(state, state.require(name))
+            if disk:
+                shutil.rmtree(folder, ignore_errors=True)
+                shutil.move(disk, folder)
+    for name in names:
+        # As under systemd, the network plugin is there before the engine asks for it.
+        if state.require(name).role != "bare":
+            lab.start(name)
