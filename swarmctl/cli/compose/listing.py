@@ -118,7 +118,8 @@ def ps(
     selected = select_services(project_services(api, project), services)
     in_project = {"label": [f"{STACK_LABEL}={project}"]}
     tasks, nodes = api.get(path("tasks", filters=in_project, releasesOf=project), "/nodes")
-    replicas = [item for item in replicas_of(selected, tasks, nodes) if item.state in wanted]
+    all_replicas = replicas_of(selected, tasks, nodes)
+    replicas = [replica for replica in all_replicas if replica.state in wanted]
     rows = [_row(project, replica, no_trunc=no_trunc or quiet) for replica in replicas]
     if quiet:
         print_list([row for row in rows if row["ID"]], {}, form="table", quiet="ID")
@@ -127,24 +128,28 @@ def ps(
             click.echo(key)
     elif form == "table":
         if not states and not filters:
-            rows = _with_idle_services(rows, selected)
+            rows = _with_idle_services(rows, selected, all_replicas)
         print_list(rows if no_trunc else fit_terminal(rows, _COLUMNS), _COLUMNS, form=form)
     else:
         print_list(rows, {}, form=form)
 
 
-def _with_idle_services(rows: list[Row], services: Mapping[str, Row]) -> list[Row]:
+def _with_idle_services(
+    rows: list[Row], services: Mapping[str, Row], replicas: Sequence[Replica]
+) -> list[Row]:
     """Add a row for each service that has none, to say why."""
     shown = {row["Service"] for row in rows}
     for key, service in services.items():
         if key not in shown:
-            idle = {"Service": key, "Replica": key, "Status": _why_idle(service)}
+            idle = {"Service": key, "Replica": key, "Status": _why_idle(service, key, replicas)}
             rows.append(dict.fromkeys(_COLUMNS, "") | idle)
     return sorted(rows, key=lambda row: natural(row["Service"]))
 
 
-def _why_idle(service: Row) -> str:
-    return "Stopped" if service.get("Stopped") else "No running task"
+def _why_idle(service: Row, key: str, replicas: Iterable[Replica]) -> str:
+    if service.get("Stopped"):
+        return "Stopped"
+    return next((_status(replica) for replica in replicas if replica.key == key), "No task")
 
 
 def _row(project: str, replica: Replica, *, no_trunc: bool) -> Row:

@@ -61,17 +61,21 @@ def test_a_replica_counts_once():
 
 
 def test_a_service_without_a_task_has_a_row():
-    services = {"a": {"Stopped": True}, "b": {}, "c": {}}
-    rows = _with_idle_services([{"Service": "b", "Status": "Up"}], services)
-    assert [row["Status"] for row in rows] == ["Stopped", "Up", "No running task"]
+    services = {"a": {"Stopped": True}, "b": {}, "c": {}, "web": {}}
+    rows = _with_idle_services([{"Service": "b", "Status": "Up"}], services, [replica("rejected")])
+    assert [row["Status"] for row in rows] == ["Stopped", "Up", "No task", "Rejected"]
 
 
-def test_only_a_terminal_gets_shortened_cells(monkeypatch):
-    rows, columns = [{"a": "short", "b": "x" * 100}], {"a": "A", "b": "B"}
-    monkeypatch.setenv("COLUMNS", "20")
-    for is_terminal, expected in (False, "x" * 100), (True, "x" * 11 + "…"):
-        monkeypatch.setattr("sys.stdout.isatty", lambda value=is_terminal: value)
-        assert fit_terminal(rows, columns) == [{"a": "short", "b": expected}]
+def test_only_a_terminal_gets_wrapped_cells(monkeypatch):
+    rows, columns = [{"a": "short", "b": "Up 3 days\n(healthy)"}], {"a": "A", "b": "B"}
+    monkeypatch.setenv("COLUMNS", "22")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: False)
+    assert fit_terminal(rows, columns) == rows
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert fit_terminal(rows, columns) == [
+        {"a": "short", "b": "Up 3"},
+        {"a": "", "b": "days?(healthy)"},
+    ]
 
 
 @pytest.mark.parametrize(
