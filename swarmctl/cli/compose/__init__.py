@@ -3,7 +3,8 @@
 - ``group``: the group, with the options that select a project. Start reading here.
 - ``project``: finds its services by their short names.
 - ``tasks``: describes their tasks in Compose's terms.
-- ``up``, ``listing`` (``ls``, ``ps``), ``execution`` (``exec``, ``run``) and ``logs``: commands.
+- ``up``, ``listing`` (``ls``, ``ps``), ``execution`` (``exec``, ``run``), ``logs`` and ``stats``:
+  commands.
 - ``log_reader`` and ``merging``: read several logs, and sort their lines.
 - ``alternatives``: what to use in place of Compose's other commands and flags.
 - ``releases``: ``releases`` and ``rollback``. They build on :mod:`swarmctl.cli.deploy`.

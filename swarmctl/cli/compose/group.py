@@ -25,6 +25,7 @@ _COMMANDS: Final = {
     "releases": "swarmctl.cli.compose.releases:releases",
     "rollback": "swarmctl.cli.compose.releases:rollback",
     "run": "swarmctl.cli.compose.execution:run",
+    "stats": "swarmctl.cli.compose.stats:stats",
     "up": "swarmctl.cli.compose.up:up",
 }
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from swarmctl.cli.api import Api
-from swarmctl.cli.compose.group import project_option, selected_project
+from swarmctl.cli.compose.group import project_option, selected_project, services_argument
 from swarmctl.cli.compose.project import project_services, select_services
 from swarmctl.cli.parsing.stats_flags import stats_flags
 from swarmctl.cli.printing.stats import Selected, StatsOptions, print_stats
@@ -17,18 +17,20 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.argument("names", metavar="[SERVICE...]", nargs=-1)
+@services_argument
 @project_option
 @stats_flags
 @click.pass_context
-def stats(ctx: click.Context, /, names: tuple[str, ...], project_name: str, **flags: Any) -> None:
+def stats(
+    ctx: click.Context, /, services: tuple[str, ...], project_name: str, **flags: Any
+) -> None:
     """Show the CPU, memory, traffic and restarts of a project's tasks, live."""
     project = selected_project(ctx, project_name)
     api = Api(ctx.obj)
 
     def select(client: Client) -> Selected:
-        services = select_services(project_services(api, project), names)
-        short_names = {service["ID"]: name for name, service in services.items()}
-        return Selected(client.tasks(service_ids=short_names) if services else (), short_names)
+        selected = select_services(project_services(api, project), services)
+        short_names = {service["ID"]: name for name, service in selected.items()}
+        return Selected(client.tasks(service_ids=short_names) if selected else (), short_names)
 
     print_stats(ctx.obj, select, StatsOptions(**flags))

@@ -14,7 +14,7 @@ from swarmctl.cli.tree import swarm
 
 READ_ONLY = (
     "ls|ps|inspect|logs|homes|status|check|suggest|info|doctor|trace|connectivity|flows|endpoints"
-    "|gossip|ui|releases"
+    "|gossip|ui|releases|stats"
 )
 """A regular expression for the last word of the commands that change nothing."""
 
