@@ -18,14 +18,18 @@ from swarmctl.cli.parsing.options import option, repeatable
 from swarmctl.cli.stacks import by_project
 
 _COMMANDS: Final = {
+    "down": "swarmctl.cli.compose.down:down",
     "exec": "swarmctl.cli.compose.execution:exec_",
     "logs": "swarmctl.cli.compose.logs:logs",
     "ls": "swarmctl.cli.compose.listing:ls",
     "ps": "swarmctl.cli.compose.listing:ps",
     "releases": "swarmctl.cli.compose.releases:releases",
+    "restart": "swarmctl.cli.compose.lifecycle:restart",
     "rollback": "swarmctl.cli.compose.releases:rollback",
     "run": "swarmctl.cli.compose.execution:run",
+    "start": "swarmctl.cli.compose.lifecycle:start",
     "stats": "swarmctl.cli.compose.stats:stats",
+    "stop": "swarmctl.cli.compose.lifecycle:stop",
     "up": "swarmctl.cli.compose.up:up",
 }
 

@@ -40,6 +40,11 @@ UNTRIED = {
     "compose exec": "*",
     "compose run": "*",
     "compose up": "*",
+    # They need a deployed project, as in tests/lab/test_compose_lifecycle.py.
+    "compose down": "--project-name --remove-orphans --volumes --wait-timeout --yes",
+    "compose restart": "--no-deps --project-name --wait-timeout",
+    "compose start": "--project-name --wait --wait-timeout",
+    "compose stop": "--project-name --wait-timeout",
     # It needs a DNS server.
     "process run": "--dns",
     # It needs a locked manager.
