@@ -13,10 +13,18 @@ from integration.manager.test_clients import spec
 from support.store.manager_groups import names
 
 from swarm.api import codec
-from swarm.api.overswarm.v1 import backup_pb2, backup_pb2_grpc, scheduler_pb2, scheduler_pb2_grpc
+from swarm.api.overswarm.v1 import (
+    backup_pb2,
+    backup_pb2_grpc,
+    releases_pb2,
+    releases_pb2_grpc,
+    scheduler_pb2,
+    scheduler_pb2_grpc,
+)
 from swarm.contract import BACKUP
 from swarm.errors import SwarmError
 from swarm.scheduler import ClusterState, Lease, LeaseLostError, SchedulerClient
+from swarm.settings.policy import STACK_LABEL
 
 pytestmark = pytest.mark.long
 
@@ -42,6 +50,39 @@ async def test_a_restored_cluster_has_a_log_of_its_own(
     finally:
         await restored.close()
     assert "late" in await names(swarm)
+
+
+async def test_releases_survive_a_backup_and_restore(swarm, make_swarm, short_dir):
+    async def read(manager):
+        stub = releases_pb2_grpc.ReleasesStub(manager.local)
+        listing = await stub.ListReleases(releases_pb2.ListReleasesRequest(project="shop"))
+        content = await stub.GetRelease(releases_pb2.GetReleaseRequest(project="shop", number=2))
+        return list(listing.releases), content
+
+    web = spec("web")
+    annotations = replace(web.annotations, labels={STACK_LABEL: "shop"})
+    await client_of(swarm).create_service(replace(web, annotations=annotations))
+    stub = releases_pb2_grpc.ReleasesStub(swarm.local)
+    lock = {"project": "shop", "token": "t"}
+    content = releases_pb2.ReleaseContent(services=[{"spec": codec.encode(spec("other"))}])
+    await stub.LockProject(releases_pb2.LockProjectRequest(**lock, holder="a test"))
+    await stub.BeginRelease(releases_pb2.BeginReleaseRequest(**lock, user="alice", content=content))
+    outcome = releases_pb2.RELEASE_OUTCOME_SUCCEEDED
+    await stub.EndRelease(releases_pb2.EndReleaseRequest(**lock, outcome=outcome))
+    await stub.UnlockProject(releases_pb2.UnlockProjectRequest(**lock))
+    releases, _ = await read(swarm)
+    assert [release.user for release in releases] == ["", "alice"]
+
+    backups = backup_pb2_grpc.BackupsStub(swarm.local)
+    state = await backups.ExportState(backup_pb2.ExportStateRequest())
+    restored = make_swarm(short_dir / "r")
+    restored.settings = {"mode": "restore"}
+    (restored.state_dir / BACKUP).write_bytes(state.SerializeToString())
+    try:
+        await restored.start()
+        assert await read(restored) == (releases, content)
+    finally:
+        await restored.close()
 
 
 def client_of(manager):
