@@ -50,6 +50,7 @@ def default_target(releases: Sequence[Release]) -> Release | None:
 
     That is the last good one before the current one. A rollback takes the place of the release
     that it has restored, so a second one goes further back, and one that has failed is repeated.
+    If the target of a failed rollback is not good either, the last good release is chosen.
     """
     if not releases:
         return None
@@ -57,6 +58,5 @@ def default_target(releases: Sequence[Release]) -> Release | None:
     good = [release for release in reversed(releases) if is_good(release)]
     if current.restores and not is_good(current):
         same = [release for release in good if origin_of(release) == current.restores]
-        if same:
-            return same[0]
+        return next(iter(same or good), None)
     return next((release for release in good if release.number < origin_of(current)), None)

@@ -12,15 +12,19 @@ from swarm.reports.releases import is_good
 from swarm.reports.rollout import RolloutKind, RolloutPhase
 from swarmctl.deploy.changes import changed_settings
 from swarmctl.deploy.model import ClusterState, Stack, StackService
+from swarmctl.deploy.pins import remove_first_pin
 from swarmctl.deploy.specs import copy_of, is_job
 
 _UNFINISHED: Final = (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
 
 
-def is_release(stack: Stack, cluster: ClusterState, releases: Sequence[Release]) -> bool:
-    """Return whether a deployment changes a spec, or completes a release that has not succeeded.
+def is_release(
+    stack: Stack, cluster: ClusterState, releases: Sequence[Release], recorded: ReleaseContent
+) -> bool:
+    """Return whether a deployment changes a spec, or confirms specs that are not a good release.
 
-    Running a job or a finished service again changes no spec.
+    Running a job or a finished service again changes no spec. ``recorded`` is the content of the
+    last release, which lacks later changes by other commands and by unrecorded deployments.
     """
     if not _last_is_good(releases) or (stack.prunes and stack.orphans(cluster)):
         return True
@@ -28,7 +32,11 @@ def is_release(stack: Stack, cluster: ClusterState, releases: Sequence[Release])
         deployed = cluster.services.get(name)
         if deployed is None or changed_settings(service.spec, deployed.spec, cluster):
             return True
-    return False
+    old = _specs(recorded)
+    new = _specs(content_of(stack, cluster, recorded))
+    if old.keys() != new.keys():
+        return True
+    return any(changed_settings(new[name], old[name], cluster) for name in new)
 
 
 def content_of(stack: Stack, cluster: ClusterState, earlier: ReleaseContent) -> ReleaseContent:
@@ -72,6 +80,14 @@ def unproven_services(cluster: ClusterState, releases: Sequence[Release]) -> set
 
 def _last_is_good(releases: Sequence[Release]) -> bool:
     return not releases or is_good(releases[-1])
+
+
+def _specs(content: ReleaseContent) -> dict[str, ServiceSpec]:
+    """Return a release's specs by name, without the pins that only place their first tasks."""
+    specs = {entry.spec.annotations.name: copy_of(entry.spec) for entry in content.services}
+    for spec in specs.values():
+        remove_first_pin(spec)
+    return specs
 
 
 def _released(service: StackService) -> ReleasedService:

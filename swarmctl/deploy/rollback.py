@@ -8,6 +8,7 @@ from graphlib import TopologicalSorter
 from swarm.api.overswarm.v1.releases_pb2 import Release, ReleaseContent
 from swarm.errors import PreconditionError
 from swarm.reports.releases import default_target
+from swarm.reports.rollout import RolloutPhase
 from swarmctl.deploy.changes import changed_settings
 from swarmctl.deploy.conflicts import check_restored
 from swarmctl.deploy.data import local_data
@@ -58,7 +59,7 @@ def restore(
         is_same = bool(deployed and not changed_settings(service.spec, deployed.spec, cluster))
         has_finished = name in target.finished_services or (is_same and name in finished)
         if runs_once(service.spec) or has_finished:
-            stack.skipped_jobs[name] = [] if is_same else [_job_note(exists=bool(deployed))]
+            stack.skipped_jobs[name] = _job_notes(name, cluster, is_same=is_same)
             continue
         _check_files(service, cluster, report)
         stack.report.warnings.extend(report.warnings)
@@ -90,10 +91,14 @@ def with_dependencies(content: ReleaseContent, later: ReleaseContent) -> Release
     return ordered
 
 
-def _job_note(*, exists: bool) -> str:
-    if exists:
-        return "is not run, so it keeps its present spec"
-    return "is not restored, because that would run it"
+def _job_notes(name: str, cluster: ClusterState, *, is_same: bool) -> list[str]:
+    if name not in cluster.services:
+        return ["is not restored, because that would run it"]
+    notes = [] if is_same else ["is not run, so it keeps its present spec; its work is not undone"]
+    report = cluster.rollouts.get(name)
+    if report and report.phase is not RolloutPhase.COMPLETE and not report.has_given_up:
+        notes.append(f"has not finished, and keeps trying: 'swarm service rm {name}' stops it")
+    return notes
 
 
 def _check_files(service: StackService, cluster: ClusterState, report: Report) -> None:

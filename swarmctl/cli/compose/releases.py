@@ -78,7 +78,7 @@ def rollback(
     from swarmctl.cli.deploy.change import RolloutOptions
     from swarmctl.cli.deploy.lock import lock_project
     from swarmctl.cli.deploy.release import list_releases
-    from swarmctl.cli.deploy.rollback import Rollback
+    from swarmctl.cli.deploy.rollback import Rollback, advising_return
     from swarmctl.deploy.rollback import choose_release
 
     project = selected_project(ctx, project_name)
@@ -92,7 +92,8 @@ def rollback(
             target = choose_release(project, history, number)
             planned = Rollback(Api(ctx.obj), client, project, history, target)
             if not dry_run:
-                planned.carry_out(lock, options)
+                with advising_return(lock):
+                    planned.carry_out(lock, options)
                 click.echo(f"{project} is rolled back to release {target.number}.")
     except BrokenPipeError as error:  # other commands exit with status 0 in this case
         raise HostError("the output was closed during the rollback: roll back again") from error

@@ -104,12 +104,13 @@ class Change:
         """
         lock.check()
         unproven = unproven_services(self._cluster, lock.releases)
+        earlier = self._last_content(lock) if restored is None else restored
         with contextlib.ExitStack() as release:
-            if restores or is_release(self._stack, self._cluster, lock.releases):
+            if restores or is_release(self._stack, self._cluster, lock.releases, earlier):
                 request = BeginReleaseRequest(
                     commit=commit(),
                     restores=restores,
-                    content=self._content(lock, restored),
+                    content=content_of(self._stack, self._cluster, earlier),
                     finished_services=finished_services(self._cluster),
                 )
                 release.push(partial(self._free_images, lock))  # once the outcome is recorded
@@ -119,10 +120,10 @@ class Change:
             self._roll_out(lock, options, unproven)
         self._clean_up(lock)
 
-    def _content(self, lock: ProjectLock, earlier: ReleaseContent | None) -> ReleaseContent:
-        if earlier is None and lock.releases and self._stack.orphans(self._cluster):
-            earlier = read_content(self._client, lock.project, lock.releases[-1].number)
-        return content_of(self._stack, self._cluster, earlier or ReleaseContent())
+    def _last_content(self, lock: ProjectLock) -> ReleaseContent:
+        if not lock.releases:
+            return ReleaseContent()
+        return read_content(self._client, lock.project, lock.releases[-1].number)
 
     def _roll_out(self, lock: ProjectLock, options: RolloutOptions, unproven: set[str]) -> None:
         submitter = Submitter(

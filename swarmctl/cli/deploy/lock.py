@@ -65,6 +65,14 @@ class ProjectLock:
         if not (is_recent or self.why_unrecorded):
             self._request(renew=True)
 
+    def is_overtaken(self) -> bool:
+        """Return whether another command is known to have taken the lock."""
+        try:
+            self.check()
+        except SwarmError as error:
+            return isinstance(error, PreconditionError)
+        return False
+
     def renew_until(self, done: Event) -> None:
         while not done.wait(RENEW_SECONDS):
             with contextlib.suppress(SwarmError):  # The next check reports it.

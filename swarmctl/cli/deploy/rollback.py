@@ -77,16 +77,16 @@ def undoing_failure(
     try:
         yield
     except SwarmError as error:
+        if lock.is_overtaken():  # A rollback would undo the other command's release.
+            raise
         is_recorded = bool(lock.releases) and lock.releases[-1].number > last
         target = default_target(lock.releases) if is_recorded else None
         if target is None:
             if rolls_back:
                 raise PreconditionError(f"{error}\n{_why_no_rollback(lock, last)}") from error
             raise
-        command = f"swarm compose rollback -p {shlex.quote(lock.project)} {target.number}"
         if not rolls_back:
-            advice = f"To return to release {target.number}, run: {command}"
-            raise PreconditionError(f"{error}\n{advice}") from error
+            raise _with_advice(error, lock.project, target) from error
         print_error(str(error))
         try:
             lock.check()
@@ -94,12 +94,34 @@ def undoing_failure(
         except SwarmError as second:
             raise PreconditionError(
                 f"{second}\nThe deployment has failed, and so has its rollback. To repeat that,"
-                f" run: {command}"
+                f" run: {_command(lock.project, target)}"
             ) from second
         raise PreconditionError(
             f"the deployment has failed, and {lock.project} is rolled back to release"
             f" {target.number}"
         ) from error
+
+
+@contextlib.contextmanager
+def advising_return(lock: ProjectLock) -> Iterator[None]:
+    """If the rollback in the block fails, name the good release that it has begun to replace."""
+    before = lock.releases
+    try:
+        yield
+    except SwarmError as error:
+        has_begun = bool(before) and lock.releases[-1].number > before[-1].number
+        if has_begun and is_good(before[-1]) and not lock.is_overtaken():
+            raise _with_advice(error, lock.project, before[-1]) from error
+        raise
+
+
+def _with_advice(error: SwarmError, project: str, target: pb.Release) -> PreconditionError:
+    advice = f"To return to release {target.number}, run: {_command(project, target)}"
+    return PreconditionError(f"{error}\n{advice}")
+
+
+def _command(project: str, target: pb.Release) -> str:
+    return f"swarm compose rollback -p {shlex.quote(project)} {target.number}"
 
 
 def _why_no_rollback(lock: ProjectLock, last: int) -> str:

@@ -11,7 +11,7 @@ from swarm.reports.facts import InventoryFacts, VolumeFacts
 from swarm.reports.rollout import RolloutKind, RolloutPhase, SlotPhase, SlotReport
 from swarmctl.deploy.files import obsolete_files, used_files
 from swarmctl.deploy.model import FileName
-from swarmctl.deploy.pins import pinned_node
+from swarmctl.deploy.pins import pinned_node, remove_first_pin
 from swarmctl.deploy.plan import describe, plan
 from swarmctl.deploy.releases import content_of, is_release, unproven_services
 from swarmctl.deploy.rollback import choose_release, restore
@@ -69,6 +69,10 @@ class History:
             self.report(phase=RolloutPhase.PAUSED, kind=RolloutKind.UPDATE)
         return stack
 
+    def is_release(self, text):
+        recorded = self._contents.get(len(self.releases), pb.ReleaseContent())
+        return is_release(self.translate(text), self.cluster, self.releases, recorded)
+
     def change(self, **fields):
         self.cluster = dataclasses.replace(self.cluster, **fields)
 
@@ -107,17 +111,39 @@ def with_files(history, directory):
 
 def test_only_a_change_of_a_spec_is_a_release(history):
     text = "services: {web: {image: web}, worker: {image: worker}}"
-    assert is_release(history.translate(text), history.cluster, [])
+    assert history.is_release(text)
     history.deploy(text)
-
-    def would_be(text):
-        return is_release(history.translate(text), history.cluster, history.releases)
-
-    assert not would_be(text)
-    assert would_be(text.replace("image: web", "image: other"))
-    assert would_be("services: {web: {image: web}}")
+    assert not history.is_release(text)
+    assert history.is_release(text.replace("image: web", "image: other"))
+    assert history.is_release("services: {web: {image: web}}")
     history.releases[-1].outcome = FAILED
-    assert would_be(text)
+    assert history.is_release(text)
+
+
+@pytest.mark.parametrize(
+    "recorded",
+    [
+        None,
+        "services: {web: {image: old}}",
+        "services: {web: {image: web}, worker: {image: worker}}",
+    ],
+)
+def test_specs_that_the_records_have_missed_become_a_release(history, recorded):
+    if recorded:
+        history.deploy(recorded)
+    text = "services: {web: {image: web}}"
+    history.deploy(text)
+    history.releases.pop()
+    assert history.is_release(text)
+
+
+def test_the_end_of_a_first_pin_is_not_a_release(history):
+    text = "services: {db: {image: db, volumes: ['db:/d']}}\nvolumes: {db: {}}"
+    history.change(volumes={"shop_db": {}})
+    assert history.deploy(text).services["shop_db"].first_node == "m1"
+    remove_first_pin(history.cluster.services["shop_db"].spec)
+    history.change(homes={"shop_db": {"m1"}})
+    assert not history.is_release(text)
 
 
 @pytest.mark.parametrize(
@@ -159,6 +185,23 @@ def test_a_rollback_skips_jobs_and_keeps_the_order_through_them(history):
     assert "no migration is undone" in history.plan()
     history.deploy("services: {web: {image: web}}")
     assert "skip job shop_migrate is not restored" in history.plan()
+
+
+@pytest.mark.parametrize(
+    ("phase", "slot", "keeps_trying"),
+    [
+        (RolloutPhase.COMPLETE, SlotPhase.COMPLETED, False),
+        (RolloutPhase.FAILED, SlotPhase.GIVEN_UP, False),
+        (RolloutPhase.CONVERGING, SlotPhase.RETRYING, True),
+    ],
+)
+def test_the_plan_says_what_remains_of_a_later_job(history, phase, slot, keeps_trying):
+    text = "services: {migrate: {image: 'web:%d', deploy: {mode: replicated-job}}}"
+    history.deploy(text % 1)
+    history.deploy(text % 2, FAILED)
+    history.report(phase=phase, slots=(SlotReport(number=1, phase=slot),))
+    assert "its work is not undone" in history.plan()
+    assert ("'swarm service rm shop_migrate' stops it" in history.plan()) is keeps_trying
 
 
 def test_a_service_that_had_run_to_its_end_counts_as_a_job(history):

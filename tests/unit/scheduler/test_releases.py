@@ -265,6 +265,8 @@ def make_history(text):
         ("good good good 2", 1),
         ("good good 1", None),
         ("good good good 2!", 2),
+        ("failed good 1!", 2),
+        ("good failed good 2!", 3),
         ("good good 1 good", 3),
         ("good good 1 good good 4", 3),
     ],
