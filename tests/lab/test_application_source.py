@@ -8,11 +8,14 @@ import pytest
 from support.application import acme
 from support.application.project import project_on
 from support.application.registry import HOST as GATEWAY
+from support.lab.majority import await_managers, leader_of, others
+from support.lab.stalls import suspended
 from support.manual import example
 from support.waiting import eventually
 
 from swarm.images.reference import parse
 from swarmctl.lab.faults import Partition
+from swarmctl.lab.processes import find_module
 
 pytestmark = [
     pytest.mark.lab,
@@ -85,15 +88,23 @@ def release_with_a_migration(project):
 def prune_and_roll_back(project):
     """Roll back to an image that no engine has any longer."""
     site, stack = project.site, project.site.stack
-    previous = stack.inspect("web")["PreviousSpec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    prune(project, web_image(stack, "PreviousSpec"))
+    project.swarm("service", "rollback", "shop_web")
+    stack.await_update("web", "rollback_completed")
+    assert releases_served(site) == {"1"}
+
+
+def web_image(stack, spec):
+    return stack.inspect("web")[spec]["TaskTemplate"]["ContainerSpec"]["Image"]
+
+
+def prune(project, unused_image):
+    site, stack = project.site, project.site.stack
     stack.wait(lambda: len(stack.running("web")) == 3, "an old task still runs")
     for host in MANAGERS:
         stack.docker("system", "prune", "--all", "--force", socket=site.socket(host))
         tags = project.engines[host].docker("images", "--format={{.Repository}}:{{.Tag}}")
-        assert parse(previous).local_tag not in tags.split()
-    project.swarm("service", "rollback", "shop_web")
-    stack.await_update("web", "rollback_completed")
-    assert releases_served(site) == {"1"}
+        assert parse(unused_image).local_tag not in tags.split()
 
 
 def lose_the_builder(project):
@@ -127,6 +138,60 @@ def add_a_node(project):
     assert web_nodes(site) == {"m2", "m3", "w1"}
     replica = project.engines["w1"].docker("ps", "--quiet", "--filter=name=shop_web").strip()
     eventually(lambda: site.client.write(site.proxy("m2")).replica, replica)
+
+
+def test_two_broken_releases_are_rolled_back_after_a_prune_and_a_change_of_leader():
+    with project_on(*MANAGERS) as project:
+        site, stack = project.site, project.site.stack
+        project.append("web/schema.sql", "CREATE TABLE IF NOT EXISTS runs (id serial);")
+        project.append("web/schema.sql", "INSERT INTO runs DEFAULT VALUES;")
+        project.deploy()
+        site.client.await_service()
+        first_image = web_image(stack, "Spec")
+        database = stack.running("db")
+
+        with site.client.undisturbed():
+            project.replace("web/shop.py", '"RELEASE", "1"', '"RELEASE", "2"')
+            project.deploy()
+            ship_two_broken_releases(project)
+            prune(project, first_image)
+            project.move_to(change_leader(site.lab))
+            for file in "web/Dockerfile", "compose.yaml":
+                (project.directory / file).unlink()
+            migrations = {task["ID"] for task in stack.tasks("migrate")}
+
+            for number in "2", "1":
+                output = project.swarm("compose", "rollback", "-p", "shop")
+                assert output.endswith(f"shop is rolled back to release {number}.")
+                assert releases_served(site) == {number}
+
+        assert {task["ID"] for task in stack.tasks("migrate")} <= migrations
+        assert project.query("SELECT count(*) FROM runs") == "4"
+        assert stack.running("db") == database
+        outcomes = project.swarm("compose", "releases", "-p", "shop", "--format={{.Outcome}}")
+        assert outcomes.split() == ["succeeded"] * 2 + ["failed"] * 2 + ["succeeded"] * 2
+
+
+def ship_two_broken_releases(project):
+    """Their migrations succeed, but the web server cannot load the application."""
+    for old, new in ("def application(", "def app("), ("def app(", "def main("):
+        project.replace("web/shop.py", old, new)
+        assert "run: swarm compose rollback -p shop 2" in project.deploy(status=1).stderr
+
+
+def change_leader(lab):
+    """Suspend the leader's manager until another one leads, and return that one's host."""
+    old = leader_of(lab, "m1")
+    witness = others(old)[0]
+    leaders = ("swarm", "node", "ls", "--format={{.Hostname}} {{.ManagerStatus}}")
+    with suspended(find_module(lab.state, old, "manager")):
+        eventually(
+            lambda: lab.run(witness, *leaders).stdout,
+            lambda nodes: "Leader" in nodes and f"{old} Leader" not in nodes,
+            seconds=120,
+        )
+    await_managers(lab, witness, len(MANAGERS))
+    return leader_of(lab, witness)
 
 
 def test_https_gets_a_certificate_and_keeps_it_when_the_proxy_is_replaced(tmp_path):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
-from support.lab.releases import LAST, V0_5, V0_6, Release, upgrade
+from support.lab.majority import await_managers, leader_of
+from support.lab.releases import LAST, V0_5, V0_6, V0_12, Release, downgrade, upgrade
 from support.waiting import eventually
 
 from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
@@ -86,5 +87,130 @@ def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
             plan = deploy("RELEASE=2")
             assert ("on w1 (Docker or an older release)" in plan) is (commit == V0_5)
             eventually(starts, "start\nstart\n")
+        finally:
+            destroy_engines(engines.values())
+
+
+BLOG = f"""
+name: blog
+services:
+  web:
+    image: "{IMAGE}"
+    pull_policy: never
+    init: true
+    restart: always
+    command: sh -c 'echo $RELEASE >/etc/release; ${{START:-exec httpd -f -h /etc}}'
+    healthcheck: {{test: [CMD, wget, -qO-, "http://127.0.0.1/release"], interval: 1s}}
+    deploy:
+      update_config: {{monitor: 1s}}
+      placement: {{constraints: [node.hostname == m1]}}
+"""
+UNRECORDED = "this deployment is not recorded as a release"
+
+
+class Blog:
+    """A project that is deployed on ``m1``, the only host with an engine."""
+
+    def __init__(self, lab, directory):
+        self._lab = lab
+        self._directory = directory
+        self.file = directory / "compose.yaml"
+        self.file.write_text(BLOG)
+
+    def run(self, command, status=0):
+        result = self._lab.run(
+            "m1", "env", "-C", str(self._directory), *command.split(), timeout=240
+        )
+        output = " ".join((result.stdout + result.stderr).split())
+        assert result.returncode == status, output
+        return output
+
+    def tasks(self):
+        return self.run("swarm service ps -q blog_web")
+
+    def served(self):
+        return self.run("swarm service exec blog_web cat /etc/release")
+
+    def outcomes(self):
+        return self.run("swarm compose releases --format={{.Outcome}}").split()
+
+
+@pytest.mark.timeout(900)
+def test_releases_begin_with_the_running_state_and_do_not_prevent_a_downgrade(tmp_path):
+    release = Release.extract(V0_12, tmp_path / V0_12)
+    (tmp_path / ".env").write_text("RELEASE=1\n")
+    with engine_lab("adopt") as lab:
+        with release.daemons():
+            lab.up(managers=1, workers=0)
+        engines = start_engines(lab, ("m1",))
+        blog = Blog(lab, tmp_path)
+        try:
+            release.swarm(lab, "m1", "deploy", "--file", str(blog.file))
+            tasks = blog.tasks()
+            upgrade(lab, "m1")
+            lab.await_ready("m1", 1)
+            assert blog.outcomes() == ["adopted"]
+            assert UNRECORDED not in blog.run("swarm deploy")
+            assert (blog.outcomes(), blog.tasks()) == (["adopted"], tasks)
+
+            failure = blog.run("RELEASE=2 START=false swarm deploy", status=1)
+            assert failure.endswith("run: swarm compose rollback -p blog 1")
+            blog.run("swarm compose rollback")
+            assert (blog.served(), blog.outcomes()) == ("1", ["succeeded", "failed", "adopted"])
+
+            failure = blog.run("swarm compose rollback 2", status=1)
+            assert failure.endswith("run: swarm compose rollback -p blog 3")
+            assert "rolled back to release 3." in blog.run("swarm compose rollback")
+
+            tasks = blog.tasks()
+            downgrade(lab, "m1", release)
+            lab.await_ready("m1", 1)
+            assert "keep" in release.swarm(lab, "m1", "deploy", "--file", str(blog.file))
+            assert release.swarm(lab, "m1", "secret", "ls", "-q") == ""
+            assert blog.tasks() == tasks
+        finally:
+            destroy_engines(engines.values())
+
+
+@pytest.mark.timeout(900)
+def test_a_deployment_beside_an_older_manager_says_that_it_is_not_recorded(tmp_path):
+    release = Release.extract(V0_12, tmp_path / V0_12)
+    with engine_lab("unrec") as lab:
+        with release.daemons():
+            lab.build(["m1", "m2", "m3"])
+        upgrade(lab, "m1")
+        engines = start_engines(lab, ("m1",))
+        blog = Blog(lab, tmp_path)
+
+        def deploy_unrecorded(number):
+            for _ in "changed", "unchanged":
+                assert UNRECORDED in blog.run(f"RELEASE={number} swarm deploy")
+            assert blog.served() == str(number)
+            for command in "releases", "rollback":
+                assert "upgrade all managers" in blog.run(f"swarm compose {command}", status=1)
+
+        try:
+            lab.form(["m2", "m1", "m3"])
+            await_managers(lab, "m1", 3)
+            assert leader_of(lab, "m1") == "m2"
+            deploy_unrecorded(1)
+
+            for host in "m3", "m2":
+                blog.run(f"swarm node demote {host}")
+            await_managers(lab, "m1", 1)
+            blog.run("RELEASE=2 swarm deploy")
+            assert blog.outcomes() == ["succeeded", "adopted"]
+
+            blog.run("swarm node promote m3")
+            await_managers(lab, "m1", 2)
+            assert leader_of(lab, "m1") == "m1"
+            deploy_unrecorded(3)
+
+            # The records have missed a version, which a rollback must not skip.
+            blog.run("swarm node demote m3")
+            await_managers(lab, "m1", 1)
+            blog.run("RELEASE=3 swarm deploy")
+            blog.run("RELEASE=4 START=false swarm deploy --rollback-on-failure", status=1)
+            assert blog.served() == "3"
         finally:
             destroy_engines(engines.values())

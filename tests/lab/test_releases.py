@@ -146,3 +146,25 @@ def test_deployments_of_one_project_take_turns(sh, tmp_path):
         second.result()
     assert outcomes() == ["interrupted", "succeeded"]
     sh("swarm compose rollback --timeout 60s")
+
+
+@pytest.mark.release
+def test_an_overtaken_deployment_does_not_undo_the_later_one(sh, tmp_path):
+    (tmp_path / "compose.yaml").write_text(GATED.replace("name: gated", "name: late"))
+    (tmp_path / "gate").mkdir()
+    for release in "13":
+        (tmp_path / "gate" / release).touch()
+    sh("RELEASE=1 swarm deploy")
+    with ThreadPoolExecutor() as pool:
+        command = "echo $$ > pid; RELEASE=2 exec swarm deploy --rollback-on-failure"
+        suspended = pool.submit(sh, command, 1)
+        eventually(lambda: "/gate/2" in sh("swarm service inspect late_app"), True)
+        sh("kill -STOP $(cat pid)")
+        try:
+            sh("RELEASE=3 swarm deploy")
+        finally:
+            sh("kill -CONT $(cat pid)")
+        output = suspended.result()
+    assert "has taken over project late" in output
+    assert "swarm compose rollback" not in output
+    assert sh.releases("Outcome") == [("succeeded",), ("interrupted",), ("succeeded",)]
