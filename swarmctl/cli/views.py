@@ -296,12 +296,12 @@ def _addressing(labels: Mapping[str, str]) -> Iterable[tuple[str, str]]:
         yield "SRV record", f"_{name}._{protocol}, port {number}"
 
 
-def _runs(job: Row) -> Iterable[tuple[str, str]]:
+def _runs(job: Row, *, is_stopped: bool) -> Iterable[tuple[str, str]]:
     """Yield (name, value) pairs that describe the last and next runs of a scheduled job."""
     if "NextExecution" not in job and not job.get("Paused"):
         return
     started = go_time(job["LastExecution"]) if "LastExecution" in job else "never"
-    if job.get("Running"):
+    if job.get("Running") and not is_stopped:
         yield "Running since", started
     else:
         yield "Last run", started
@@ -309,6 +309,8 @@ def _runs(job: Row) -> Iterable[tuple[str, str]]:
     yield "Last error", job.get("LastError", "")
     if job.get("Paused"):
         yield "Next run", "paused"
+    elif is_stopped:
+        yield "Next run", "none until the job is started"
     else:
         yield "Next run", go_time(job["NextExecution"])
     last_success = go_time(job["LastSuccess"]) if "LastSuccess" in job else ""
@@ -359,8 +361,9 @@ def _print_pretty(service: Row, network_name: Callable[[str], str]) -> None:
     properties += [
         ("Service mode", _mode(service)),
         ("Replicas", str(spec["Mode"].get("Replicated", {}).get("Replicas", ""))),
+        ("State", "stopped" if service.get("Stopped") else ""),
         ("Runs", _image(service)),
-        *_runs(service.get("JobStatus", {})),
+        *_runs(service.get("JobStatus", {}), is_stopped=service.get("Stopped", False)),
         ("Networks", ", ".join(network_name(attachment["Target"]) for attachment in attachments)),
         ("Endpoint mode", spec.get("EndpointSpec", {}).get("Mode", "vip")),
     ]

@@ -93,7 +93,7 @@ def _check_writers(stack: Stack, cluster: ClusterState) -> None:
                     f"run 'docker stop {container.name}' first",
                 )
     for name in () if stack.prunes else stack.orphans(cluster):
-        if cluster.running_on(name):
+        if cluster.is_writing(name):
             for source in local_data(cluster.services[name].spec):
                 advice = f"use --prune, or run 'swarm service scale {name}=0' first"
                 writers[source] = (f"service {name}", advice)
@@ -127,7 +127,7 @@ def _remote_writers(cluster: ClusterState, node_ids: set[str]) -> dict[str, tupl
 def _newly_written(service: StackService, cluster: ClusterState) -> set[str]:
     sources = _written(service.spec)
     is_known_job = is_job(service.spec) and service.name in cluster.services
-    if is_known_job or cluster.running_on(service.name):
+    if is_known_job or cluster.is_writing(service.name):
         sources -= _written(cluster.services[service.name].spec)
     return sources
 

@@ -197,12 +197,28 @@ class ClusterState:
         return [task for task in self.tasks if task.service_id == self.services[name].id]
 
     def running_on(self, name: str) -> set[str]:
-        """Return the IDs of the nodes on which a service has a task that runs, healthy or not."""
+        """Return the IDs of the nodes on which a service has a task that runs, healthy or not.
+
+        A stopped service counts as running where it was, so that a stop changes no later plan.
+        """
         tasks = self.tasks_of(name)
-        return {task.node_id for task in tasks if task.status.state in _WRITING}
+        return {task.node_id for task in tasks if _is_writing(task) or _was_stopped(task)}
+
+    def is_writing(self, name: str) -> bool:
+        """Return whether a task of a service can write to its data now."""
+        return any(map(_is_writing, self.tasks_of(name)))
 
     def stack_services(self, stack: str) -> dict[str, Service]:
         return {name: item for name, item in self.services.items() if stack_of(item.spec) == stack}
+
+
+def _is_writing(task: Task) -> bool:
+    return task.status.state in _WRITING
+
+
+def _was_stopped(task: Task) -> bool:
+    is_shut_down = task.status.state == types_pb2.TASK_STATE_SHUTDOWN
+    return task.slot_state.stopped and is_shut_down and task.status.HasField("container")
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,7 +64,9 @@ class VolumeChoice:
         """Return whether a volume is worth a line, be it removed or kept."""
         if self.is_whole and (volume.project == self.project or volume.name in self._declared):
             return True
-        return bool(_mounting(self.removed, volume.name))
+        # A name that only fits a placeholder may be anybody's.
+        is_known = volume.project == self.project or volume.name in self.names
+        return is_known and bool(_mounting(self.removed, volume.name))
 
     def why_kept(self, volume: ProjectVolume) -> str:
         """Return why a volume that :meth:`concerns` the project stays, or an empty string."""

@@ -92,10 +92,10 @@ def test_a_project_is_stopped_started_restarted_and_removed(sh, tmp_path):
     assert len(containers() - started) == 5
     assert (runs(), stored(), sh.releases("Number")) == (["run"], before, [(1,)])
 
-    sh("swarm compose stop web agent")
+    sh("swarm compose stop")
     assert "stays stopped" in sh("docker service update --force pause_agent")
     assert "start    service pause_web" in sh("swarm deploy")
-    assert (len(containers()), sh.releases("Number")) == (5, [(1,)])
+    assert (len(containers()), runs(), sh.releases("Number")) == (5, ["run"], [(1,)])
 
     assert "use --yes" in sh("swarm compose down -v </dev/null", status=1)
     declined = sh("echo n | script -qec 'swarm compose down -v' /dev/null", status=1)

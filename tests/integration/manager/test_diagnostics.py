@@ -8,10 +8,14 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from manager.rpc import diagnostics
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1.diagnostics_pb2_grpc import DiagnosticsStub
+from swarm.api.overswarm.v1.projects_pb2 import RemoveVolumesRequest
+from swarm.api.overswarm.v1.projects_pb2_grpc import ProjectsStub
+from swarm.reports.volumes import MAX_REMOVED
 
 QUESTION = pb.Question(find=pb.FindQuestion(references=["web"]))
 
@@ -82,3 +86,31 @@ async def test_a_node_answers_only_for_itself(swarm: Any) -> None:
         answers = await asked
         listening.cancel()
     assert answers[one.node_id].error == "true"
+
+
+async def test_volumes_are_removed_only_by_an_audited_request(
+    swarm: Any, code_of: Callable[..., Any]
+) -> None:
+    removal = {"project": "shop", "names": ["data"]}
+    projects = ProjectsStub(swarm.local)
+    async with agent(swarm) as node:
+        request = pb.AskRequest(question={"volume_removal": removal}, timeout=1)
+        refused = DiagnosticsStub(swarm.local).Ask(request)
+        assert (await code_of(refused.read()))[0] == "INVALID_ARGUMENT"
+        many = removal | {"names": ["data"] * (MAX_REMOVED + 1)}
+        call = projects.RemoveVolumes(RemoveVolumesRequest(node_id=node.node_id, removal=many))
+        assert (await code_of(call))[0] == "INVALID_ARGUMENT"
+
+        with capture_logs() as lines:
+            call = projects.RemoveVolumes(
+                RemoveVolumesRequest(node_id=node.node_id, removal=removal)
+            )
+            listening = DiagnosticsStub(node.conn).Listen(pb.ListenRequest())
+            message = await listening.read()
+        facts = pb.Facts(remaining_volumes=[{"name": "data", "reason": "in use"}])
+        await DiagnosticsStub(node.conn).Answer(pb.AnswerRequest(id=message.id, facts=facts))
+        assert [volume.reason for volume in (await call).remaining] == ["in use"]
+        listening.cancel()
+    assert list(message.question.volume_removal.names) == ["data"]
+    ((change,),) = [line["changes"] for line in lines if line["event"] == "audit"]
+    assert change.startswith("remove volume data of shop on ")

@@ -24,8 +24,13 @@ def cut_power(lab: Lab, names: Sequence[str]) -> None:
         with tempfile.TemporaryDirectory() as keep:
             folder = state.state_dir(name)
             disk = shutil.move(folder, keep) if folder.exists() else None
+            config = state.config(name)
+            settings = config.read_text() if config.exists() else ""
             hosts.remove_host(state, name)
             hosts.create_host(state, state.require(name))
+            if settings:
+                config.parent.mkdir(parents=True, exist_ok=True)
+                config.write_text(settings)
             if disk:
                 shutil.rmtree(folder, ignore_errors=True)
                 shutil.move(disk, folder)

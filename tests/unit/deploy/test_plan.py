@@ -86,3 +86,28 @@ def test_a_plan_names_changes_without_their_values(project, running):
     text = "\n".join(describe(stack, running, plan(stack, running)))
     assert "changes command, secrets, variable PASSWORD" in text
     assert "hush" not in text
+
+
+def stopped(cluster):
+    """Return the cluster after all services were stopped, and their job had finished."""
+    cluster = copy.deepcopy(cluster)
+    for name, service in cluster.services.items():
+        service.stopped = True
+        report = cluster.rollouts[name]
+        ready = int(service.spec.HasField("replicated_job"))
+        cluster.rollouts[name] = dataclasses.replace(
+            report, phase=RolloutPhase.STOPPED, wanted=1, ready=ready
+        )
+    for task in cluster.tasks:
+        task.status.state = types_pb2.TASK_STATE_SHUTDOWN
+        task.status.container.container_id = "ended"
+        task.slot_state.stopped = True
+    return cluster
+
+
+def test_a_stopped_project_is_only_started(project, running, deployed):
+    project.services["web"]["scale"] = 2  # Its spec then depends on whether it runs.
+    cluster = stopped(deployed(translate(project, running)))
+    assert actions(project, cluster) == ["start db", "start migrate", "start pool", "start web"]
+    project.services["web"]["environment"]["NEW"] = "1"
+    assert actions(project, cluster) == ["start db", "run migrate", "start pool", "restart web"]

@@ -1,0 +1,83 @@
+"""Which volumes and homes ``swarm compose down -v`` removes."""
+
+import pytest
+
+from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.contract import STACK_LABEL
+from swarm.reports.volumes import ProjectVolume
+from swarmctl.deploy.model import Project
+from swarmctl.deploy.project_volumes import VolumeChoice
+
+
+def service(name, *sources, owner="shop", kind="VOLUME"):
+    spec = ServiceSpec(annotations={"name": name})
+    for source in sources:
+        mount = spec.task.container.mounts.add(type=f"MOUNT_TYPE_{kind}", source=source)
+        if owner:
+            mount.volume_options.labels[STACK_LABEL] = owner
+    return spec
+
+
+def file(mounts=(), **volume):
+    config = {
+        "name": "shop",
+        "services": {"db": {"volumes": list(mounts)}},
+        "volumes": {"data": {"name": "data", **volume}},
+    }
+    return Project(config, "/shop")
+
+
+def choice(removed=(), others=(), file=None, *, is_whole=True):
+    return VolumeChoice(
+        project="shop", removed=removed, others=others, file=file, is_whole=is_whole
+    )
+
+
+def own(name="data", **fields):
+    return ProjectVolume(name=name, **{"project": "shop"} | fields)
+
+
+@pytest.mark.parametrize(
+    ("known", "volume", "verdict"),
+    [
+        (choice(), own(), ""),
+        (choice(), own(project=""), None),
+        (choice(), own(project="shop_old"), None),
+        (choice(), own(is_shared=True), "it is shared storage"),
+        (choice([service("shop_db", "data")]), own(project=""), ""),
+        (choice([service("shop_db", "data")]), own(project="blog"), "it belongs to project blog"),
+        (choice([service("shop_db", "data", owner="")]), own(), "it is external"),
+        (choice(others=[service("backup", "data")]), own(), "service backup uses it"),
+        (choice(file=file(external=True)), own(), "it is external"),
+        (choice(file=file()), own(project=""), ""),
+        (choice(file=file()), own("old"), "the Compose file does not name it"),
+        (choice(file=file()), own("shop_db_0123abcd_1"), ""),
+        (choice([service("shop_db", "d{{.Task.Slot}}")], is_whole=False), own("d2"), ""),
+        (choice([service("shop_db", "d{{.Task.Slot}}")]), own("documents", project=""), None),
+        (choice([service("shop_web")], file=file(), is_whole=False), own(), None),
+    ],
+)
+def test_only_the_projects_own_local_volumes_are_removed(known, volume, verdict):
+    assert (known.why_kept(volume) if known.concerns(volume) else None) == verdict
+
+
+@pytest.mark.parametrize(
+    ("known", "found", "forgotten"),
+    [
+        (choice([service("shop_db", "data")], is_whole=False), [], {"shop_db"}),
+        (choice([service("shop_db", "/srv", kind="BIND")], is_whole=False), [], set()),
+        (choice([service("shop_db", "data", owner="")]), [own()], set()),
+        (choice(), [], {"shop_db", "shop_old_db"}),
+        (choice(), [own(project="shop_old")], {"shop_db"}),
+        (choice(file=file()), [], {"shop_db"}),
+        (choice(file=file([{"type": "bind"}])), [], set()),
+    ],
+)
+def test_a_home_stays_while_it_has_data(known, found, forgotten):
+    assert known.homeless(["shop_db", "shop_old_db", "blog_db"], found) == forgotten
+
+
+def test_a_silent_node_matters_unless_the_project_is_known_to_have_no_volumes():
+    assert choice().may_have_volumes
+    assert choice([service("shop_db", "d{{.Task.Slot}}")]).may_have_volumes
+    assert not choice([service("shop_db", "data", owner="")]).may_have_volumes
