@@ -45,7 +45,7 @@ def collect(
     tasks: Iterable[Task],
     interval: float = SHORT_INTERVAL,
     *,
-    names: Mapping[str, str] | None = None,
+    names: Mapping[str, Mapping[str, str]] | None = None,
     with_ended: bool = False,
 ) -> Usage:
     """Have the nodes measure some tasks.
@@ -54,7 +54,7 @@ def collect(
         nodes: the cluster's nodes.
         tasks: the candidates. Those that run or are about to run get a row.
         interval: the seconds over which the CPU load is measured.
-        names: names to show in place of the services' own, by service ID.
+        names: other values for the fields that name a task, by its ID.
         with_ended: also add a row for each replica whose last task has ended.
     """
     shown = [task for task in tasks if _is_shown(task, with_ended=with_ended)]
@@ -66,13 +66,13 @@ def collect(
             errors[answer.node_id] = _TOO_OLD if answer.is_too_old else answer.error
     rows = []
     for task in shown:
-        service = (names or {}).get(task.service_id, task.service_annotations.name)
-        row = _identity(task, service, nodes.name(task.node_id))
+        row = _identity(task, nodes.name(task.node_id))
+        row.update((names or {}).get(task.id, {}))
         row |= figures(measured.get(task.id, TaskStats()))
         if not _has_process(task):
             row |= dict.fromkeys(figures(TaskStats()), NOT_RUNNING)
         rows.append(row | {"Error": errors.get(task.node_id, "")})
-    rows.sort(key=lambda row: (natural(row["Name"]), natural(row["Node"]), row["Task"]))
+    rows.sort(key=lambda row: (natural(row["Name"]), natural(row["Node"]), row["TaskID"]))
     problems = [f"no figures from {nodes.name(key)}: {error}" for key, error in errors.items()]
     return Usage(rows=rows, problems=sorted(problems, key=natural))
 
@@ -110,13 +110,16 @@ def _container_id(task: Task) -> str:
     return task.status.container.container_id if task.status.container else ""
 
 
-def _identity(task: Task, service: str, node: str) -> dict[str, str]:
+def _identity(task: Task, node: str) -> dict[str, str]:
+    service = task.service_annotations.name
     name = f"{service}.{task.slot}" if task.slot else service
+    name = name or task.annotations.name or task.id
     return {
-        "Name": name or task.annotations.name or task.id,
+        "Name": name,
+        "Replica": name,
         "Service": service,
         "Node": node,
-        "Task": task.id,
+        "TaskID": task.id,
         "Container": _container_id(task),
         "ID": _container_id(task),
         "State": task.status.state.name.lower(),

@@ -527,7 +527,7 @@ async def test_a_service_shows_its_history_homes_runs_and_live_log(
 async def test_tasks_are_measured_only_while_the_page_shows_them(browser: Browser) -> None:
     source = Given(sample_state(3, 21))
     name = "<img src=x>"
-    row = {"Name": name, "Node": name, "Task": name, "Restarts": "2", "NetIO": "unknown"}
+    row = {"Name": name, "Node": name, "TaskID": name, "Restarts": "2", "NetIO": "unknown"}
     row |= {"CPUUsage": "9.87% / 50%", "MemUsage": "1.5MiB / 64MiB"}
     source.usage = {"rows": [row] * 51, "problems": [f"no figures from {name}"]}
     page = await browser.open(source)

@@ -91,10 +91,10 @@ def test_the_figures_agree_with_docker_stats(docker_cluster) -> None:
     query = ("stats", "--no-stream", "--format", "{{json .}}", busy["ID"])
     docker = eventually(lambda: json.loads(hosts.docker("w1", *query)), agrees, seconds=30)
     project = stats(hosts, "compose", "-p", "load", "stats", "busy")
-    assert list(project) == ["busy.1"]
-    assert project["busy.1"].keys() >= docker.keys()
+    assert list(project) == ["load-busy-1"]
+    assert project["load-busy-1"].keys() >= docker.keys()
     for field in ("MemUsage", "MemPerc", "NetIO", "BlockIO"):
-        ours, theirs = numbers(project["busy.1"][field]), numbers(docker[field])
+        ours, theirs = numbers(project["load-busy-1"][field]), numbers(docker[field])
         assert ours == pytest.approx(theirs, rel=0.05), field
     assert docker["PIDs"] == "1"
 

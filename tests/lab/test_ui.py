@@ -100,7 +100,7 @@ async def test_the_page_follows_a_real_cluster() -> None:
             assert all(line["text"].isdecimal() for line in batch["lines"])
             (row,) = (await source.stats("service", created.strip()))["rows"]
             assert "iB / " in row["MemUsage"]
-            assert (await source.stats("task", row["Task"]))["rows"][0]["Name"] == row["Name"]
+            assert (await source.stats("task", row["TaskID"]))["rows"][0]["Name"] == row["Name"]
 
             lab.kill("m1")
             await _first_state(source, lambda state: "cannot be read" in str(state["problems"]))

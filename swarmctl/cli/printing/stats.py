@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 REFRESH_SECONDS: Final = 1.0
 
 COLUMNS: Final = {
-    "Name": "NAME",
+    "Replica": "NAME",
     "Node": "NODE",
     "CPUUsage": "CPU % / LIMIT",
     "MemUsage": "MEM USAGE / LIMIT",
@@ -33,17 +33,17 @@ _HEADINGS: Final = COLUMNS | {"ID": "CONTAINER ID", "CPUPerc": "CPU %", "CPULimi
 
 _DISPENSABLE: Final = ("MemPerc", "BlockIO", "PIDs")
 """The columns that a narrow terminal loses, in that order."""
-_NAMES: Final = ("Name", "Node")
+_NAMES: Final = ("Replica", "Node")
 _MIN_NAME: Final = 8
 _GAP: Final = "  "
 _CLEAR: Final = "\x1b[H\x1b[J"
 
 
 class Selected(NamedTuple):
-    """The tasks that a command is about, and names to show for their services, by service ID."""
+    """The tasks that a command is about, and other values for their names, by task ID."""
 
     tasks: Sequence[Task]
-    names: Mapping[str, str] = {}
+    names: Mapping[str, Mapping[str, str]] = {}
 
 
 class StatsOptions(NamedTuple):
@@ -87,7 +87,7 @@ def print_stats(
 def _show(usage: Usage, options: StatsOptions, *, warned: Sequence[str]) -> None:
     rows = usage.rows
     if not options.no_trunc:
-        rows = [row | {key: row[key][:ID_LENGTH] for key in ("ID", "Task")} for row in rows]
+        rows = [row | {key: row[key][:ID_LENGTH] for key in ("ID", "TaskID")} for row in rows]
     is_default = options.form in {"", "table"}
     is_live = sys.stdout.isatty() and not options.no_stream
     if is_live:

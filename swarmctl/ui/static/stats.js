@@ -43,7 +43,7 @@ function pair(text, before, between) {
 }
 
 function draw({ rows, problems }, status) {
-  const row = each => html`<tr><td title="${each.Task}">${each.Name}<br><span class="soft">${each.Node}${
+  const row = each => html`<tr><td title="${each.TaskID}">${each.Name}<br><span class="soft">${each.Node}${
     each.Restarts !== '0' && `, ${each.Restarts === 'unknown' ? 'restarts unknown' : plural(Number(each.Restarts), 'restart')}`}</span>
     <td>${pair(each.CPUUsage, '', 'of ')}<td>${pair(each.MemUsage, '', 'of ')}<td>${pair(each.NetIO, 'in ', 'out ')}</tr>`
   put(part, html`<h3>Usage <span class="soft">${status}</span></h3>${rows.length > 0 &&

@@ -129,15 +129,15 @@ def test_a_full_node_gets_several_questions():
 
 
 def test_the_table_fits_its_terminal():
-    tasks = [task(12, "worker-frankfurt-07\x1b[2J", name="a-project_a-long-service")]
+    tasks = [task(12, "cloud-frankfurt-07\x1b[2J", name="a-project_a-long-service")]
     rows = collect(Nodes(), tasks).rows
     assert fit_table(rows, 80) == [
         "NAME         NODE          CPU %/LIMIT   MEM USAGE/LIMIT    NET I/O     RESTARTS",
-        "a-pro…ce.12  worke…07?[2J  123.45%/150%  123.4MiB/7.772GiB  1MB/1.23kB  12",
+        "a-pro…ce.12  cloud…07?[2J  123.45%/150%  123.4MiB/7.772GiB  1MB/1.23kB  12",
     ]
     wide = fit_table(rows, 200)
     assert wide[0].endswith("MEM %  NET I/O       BLOCK I/O    PIDS  RESTARTS")
-    assert wide[1].startswith("a-project_a-long-service.12  worker-frankfurt-07?[2J  123.45% / ")
+    assert wide[1].startswith("a-project_a-long-service.12  cloud-frankfurt-07?[2J  123.45% / ")
     assert len(fit_table(rows, 1)) == 2
     assert crop(list("habc"), 4) == list("habc")
     assert crop(list("habcd"), 4) == [*"hab", "… and 2 more tasks; --no-stream lists all"]
