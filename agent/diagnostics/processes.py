@@ -64,15 +64,20 @@ def find_members(container_ids: Collection[str]) -> dict[str, tuple[int, str]]:
                 membership = file.read().decode(errors="replace")
         except OSError:
             continue
-        for container_id in set(CONTAINER_ID.findall(membership)):
-            # Under systemd, Podman also names the cgroup of its monitor after the container.
-            if container_id in container_ids and f"conmon-{container_id}" not in membership:
+        for container_id in containers_of(membership):
+            if container_id in container_ids:
                 members[container_id][int(name)] = membership
     found = {}
     for container_id, memberships in members.items():
         pid = oldest(list(memberships))
         found[container_id] = pid, memberships[pid]
     return found
+
+
+def containers_of(membership: str) -> set[str]:
+    """Return the IDs of the containers that a process is in, given its ``/proc/PID/cgroup``."""
+    # Under systemd, Podman also names the cgroup of its monitor after the container.
+    return {it for it in set(CONTAINER_ID.findall(membership)) if f"conmon-{it}" not in membership}
 
 
 def socket_owners(pids: Iterable[int]) -> Iterator[tuple[str, str]]:

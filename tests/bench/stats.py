@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+import subprocess
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -27,10 +28,15 @@ def run() -> Sequence[Row]:
             what="the tasks do not run",
             pause=1,
         )
+        # The lab's own way to run a command would skip the start of Python.
+        words = ["swarm", "compose", "-p", "shop", "stats", "--no-stream"]
+        argv, environment = swarm.lab.argv("m1", words)
         seconds = []
         for _ in range(ROUNDS):
             begun = time.perf_counter()
-            result = swarm.lab.run("m1", "swarm", "compose", "-p", "shop", "stats", "--no-stream")
+            result = subprocess.run(
+                argv, env=environment, capture_output=True, text=True, check=True
+            )
             seconds.append(time.perf_counter() - begun)
             assert len(result.stdout.splitlines()) == TASKS + 1, result.stderr
             assert "unknown" not in result.stdout, result.stderr

@@ -2,15 +2,18 @@
 
 import math
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from agent import metrics
 from agent.diagnostics import stats
+from agent.diagnostics.processes import containers_of
 from manager.rpc.diagnostics import MAX_QUESTION
 from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.errors import InvalidArgumentError
+from swarm.linux.cgroup_usage import ContainerCgroups
 from swarm.model import Task
 from swarm.reports.facts import Question
 from swarm.reports.stats import MAX_INTERVAL, MAX_MEASURED, StatsQuestion, TaskStats
@@ -36,6 +39,23 @@ async def test_the_largest_question_is_relayed_and_answered():
 async def test_limits(question):
     with pytest.raises(InvalidArgumentError):
         await stats.answer_stats(question, None)
+
+
+def test_a_containers_processes_include_nested_ones_but_not_its_monitor():
+    outer, inner = "a" * 64, "b" * 64
+    assert containers_of(f"0::/docker/{outer}/docker/{inner}\n") == {outer, inner}
+    assert containers_of(f"0::/machine.slice/libpod-conmon-{outer}.scope\n") == set()
+
+
+@pytest.mark.parametrize(("now", "interval", "cores"), [(7, 1, 0.5), (1, 1, None), (7, 0, None)])
+def test_the_cpu_load_needs_an_interval_without_a_restart(monkeypatch, now, interval, cores):
+    cgroups = ContainerCgroups("", "c")
+    monkeypatch.setattr(cgroups, "cpu_seconds", lambda: now)
+    monkeypatch.setattr(cgroups, "memory_limit", lambda: 2**63)
+    monkeypatch.setattr(stats, "time", SimpleNamespace(monotonic=lambda: 104))
+    start = stats._Start(Path("/proc/thread-self"), cgroups, cpu_seconds=5, time=100)
+    figures = stats._finish("t", start, (), 4096, has_interval=interval > 0)
+    assert (figures.cpu_cores, figures.memory_limit, figures.memory) == (cores, 4096, None)
 
 
 def test_zero_and_unknown_stay_apart():
