@@ -116,6 +116,8 @@ class Checker:
         """When the return of each node began, as far as the leader can know."""
         self._updated = []
         self._stranded = set()
+        self._drained = set()
+        """The IDs of the tasks whose node has been drained."""
         self._creations = defaultdict(list)
         self.counts = Counter()
         self.last_action = 0
@@ -192,6 +194,8 @@ class Checker:
                 container.given_up = True
         if is_down(node):
             self._stranded.update(task.id for task in self._view.tasks.by_node(node.id))
+        if node.spec.availability is NodeAvailability.DRAIN:
+            self._drained.update(task.id for task in self._view.tasks.by_node(node.id))
         if old is not None and (old.spec != node.spec or is_down(node)):
             for (_, place), record in self._slots.items():
                 record.taken &= place != node.id  # it is unavailable for another reason now
@@ -433,9 +437,12 @@ class Checker:
             is_move = is_same(task.spec, service.spec.task)
             self.require(not (is_move and start_first), "a rebalance causes an outage", task.id)
         elif self._running_since.get(task.id, 0) < self._spec_changed[service.id]:
-            self.require(
-                not is_same(task.spec, service.spec.task), "a task is replaced needlessly", task.id
+            # A move that a drain has begun goes on if the node becomes active again.
+            is_moving = task.id in self._drained and any(
+                it.slot_state and it.slot_state.moved_task == task.id for it in others
             )
+            is_needed = is_moving or not is_same(task.spec, service.spec.task)
+            self.require(is_needed, "a task is replaced needlessly", task.id)
         if not any(node.role for node in self._view.nodes):
             self.require(others, "nothing is prepared while a task stops", task.id)
         if record.revision != revision_of(task) and record.has_run:
