@@ -31,6 +31,7 @@ from manager.scheduler.phases import EFFECTS, MIN_RUN, Effect, UpdatePhase, has_
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import has_finished
 from manager.scheduler.slots import Slot
+from manager.store import View
 from swarm.compat_messages import describe_old_version, reason_of, split_obstacle
 from swarm.model import Service, SlotState, Task, TaskReason, TaskState, UpdateState, UpdateStatus
 from swarm.reports.rollout import OldVersion, RolloutWait
@@ -221,14 +222,16 @@ class Update:
         """Return whether a rollback is what restarts a task that had been stopped."""
         return self._is_rolling_back(head) and not is_active(head)
 
-    def repeats(self, slot: Slot, head: Task) -> bool:
+    def repeats(self, slot: Slot, head: Task, view: View) -> bool:
         """Return whether a start-first update replaces a task despite its restart policy.
 
         Docker repeats such an update while an old task is left, and leaves that task only if its
         replacement has never become healthy.
         """
         old = slot.kept
-        if self.is_paused or slot.is_outdated or old is None or is_current(self._service, old):
+        if self.is_paused or slot.is_outdated or old is None:
+            return False
+        if is_current(self._service, old, view.nodes.get(old.node_id)):
             return False
         return old.status.state is TaskState.RUNNING and _was_never_healthy(head)
 

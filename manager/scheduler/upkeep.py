@@ -241,7 +241,7 @@ class Upkeep:
         return slot.state
 
     def _is_repeated(self, slot: Slot, head: Task) -> bool:
-        return self._context.start_first and self._update.repeats(slot, head)
+        return self._context.start_first and self._update.repeats(slot, head, self._view)
 
     def _restart(self, slot: Slot, head: Task, state: SlotState) -> None:
         """Replace a slot's current task.

@@ -204,6 +204,20 @@ def test_a_start_first_update_replaces_a_lost_task_unless_that_was_healthy(
     assert ("an old version still runs" in message(world)) is (status(world) == "paused")
 
 
+def test_new_constraints_that_a_lost_task_meets_do_not_lift_the_restart_limit(world):
+    world.set_availability("n1", NodeAvailability.PAUSE)
+    world.set_availability("n3", NodeAvailability.PAUSE)
+    deploy(world, world.spec("web", behaviour="only on n2", start_first=True, attempts=1))
+    world.set_availability("n1", NodeAvailability.ACTIVE)
+    world.update("web", lambda spec: constrained(spec, ["node.labels.ok==yes"]))
+    world.cut_off("n2")
+    world.run(60)
+    attempts = tasks(world, TaskState.REJECTED)
+    world.run(120)
+    assert attempts
+    assert tasks(world, TaskState.REJECTED) == attempts
+
+
 def test_a_rollback_restores_a_global_service_that_had_lost_its_nodes(world):
     deploy(world, world.spec("web", "global", condition="none"))
     for node in world.store.view.nodes:
