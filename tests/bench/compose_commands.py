@@ -24,7 +24,7 @@ from swarmctl.lab.engine import IMAGE, destroy_engines, missing_programs, start_
 ROUNDS = 20
 PATIENCE = 15.0
 TARGET = 1 / 3
-COMMANDS = ("ps", "logs", "exec -T web true")
+COMMANDS = ("ps", "logs", "exec -T web echo")
 
 _TIMED = 'began=$(date +%s%N); "$@" >/dev/null </dev/null && echo $(($(date +%s%N) - began))'
 

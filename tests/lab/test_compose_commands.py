@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
+import click
 import pytest
 from support.waiting import eventually
+
+from swarmctl.cli.compose.alternatives import instead_of_command, instead_of_flag
+from swarmctl.cli.compose.group import compose
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
 
@@ -61,6 +66,28 @@ DAYS = [
     "cd / && COMPOSE_PROJECT_NAME=$PROJECT compose ps --services",
     "cd / && compose -f $OLDPWD/compose.yaml ps --services",
     "cd / && compose ps",
+    "compose stats --no-stream --format json | wc -l",
+    "compose restart web >&2",
+    "compose logs --no-log-prefix --index 1 web | grep -c 'web 2'",
+    "compose restart absent",
+    "compose stop web >&2",
+    STATES,
+    "compose stop >&2",
+    "compose ps -q",
+    "compose ps --status exited --services",
+    "compose ls -a --format json --filter name=^$PROJECT | jq '.[].Status'",
+    "compose ls -q --filter name=^$PROJECT",
+    "compose exec db true",
+    "compose start --wait >&2",
+    STATES,
+    "compose down >&2",
+    "compose ps -aq",
+    "compose start",
+    "compose up --wait >&2 && compose exec db cat /data/file",
+    "compose down -v >&2",
+    "compose up --wait >&2 && compose exec db cat /data/file",
+    "compose down -v >&2",
+    "compose ls -aq --filter name=^$PROJECT",
 ]
 """Shell commands whose output and exit status must be the same with both programs."""
 
@@ -107,7 +134,11 @@ class Project:
 
     def results(self, commands):
         return [
-            (command, result.returncode, result.stdout.replace(self.name, "PROJECT"))
+            (
+                command.replace(" --yes", ""),
+                result.returncode,
+                result.stdout.replace(self.name, "PROJECT"),
+            )
             for command, result in zip(commands, map(self.run, commands), strict=True)
         ]
 
@@ -116,8 +147,9 @@ def test_a_week_has_the_same_results_as_under_compose(docker_cluster, tmp_path):
     engine = f"DOCKER_HOST=unix://{docker_cluster.engines['m1'].socket}"
     theirs = Project(docker_cluster, tmp_path / "theirs", WEEK, f"{engine} docker-compose")
     ours = Project(docker_cluster, tmp_path / "ours", WEEK)
+    with_yes = [command.replace("down -v", "down -v --yes") for command in DAYS]
     with ThreadPoolExecutor() as pool:
-        expected, actual = pool.map(lambda project: project.results(DAYS), (theirs, ours))
+        expected, actual = pool.map(Project.results, (theirs, ours), (DAYS, with_yes))
     assert actual == expected
     assert expected[DAYS.index(STATES)][2].count(" running") == 3
 
@@ -136,7 +168,7 @@ def test_logs_releases_and_hints_through_a_deployment(docker_cluster, tmp_path):
             _check_listings(sh)
             _check_advice(sh)
         finally:
-            sh("docker stack rm talk")
+            sh("compose down")
         follower.result()
 
 
@@ -170,3 +202,23 @@ def _check_advice(sh):
         assert hint in sh(f"swarm {command}", status)
     assert "use 'swarm compose -p talk run a'" in sh("swarm run --rm a || true")
     assert "service" not in sh("swarm logs absent", 1)
+
+
+def test_every_command_and_flag_of_compose_works_or_has_an_alternative():
+    def listed(pattern, *words):
+        text = subprocess.check_output(["docker-compose", *words, "--help"], text=True)
+        return [name for match in re.finditer(pattern, text) for name in match.groups() if name]
+
+    context = click.Context(compose)
+    names = listed(r"(?m)^  ([a-z]+)  ")
+    assert "logs" in names
+    ours = {name: compose.get_command(context, name) for name in names}
+    missing = [name for name in names if not ours[name] and not instead_of_command(name)]
+    for name, command in {"compose": compose, **ours}.items():
+        if command:
+            known = {word for parameter in command.params for word in parameter.opts}
+            flags = listed(r"(?m)^  (?:(-\w), |    )(--[\w-]+)", *[name] * (name in ours))
+            missing += [
+                (name, it) for it in flags if it not in known and not instead_of_flag(name, it)
+            ]
+    assert missing == []

@@ -327,8 +327,7 @@ def test_a_project_is_removed_with_its_volumes_as_the_manual_describes(site, tmp
     site.shell("swarm stack rm gone")
     site.await_no_leftovers()
     assert "gone_data" in site.hosts.docker("w1", "volume", "ls")
-    command = example("remove-project-volumes").replace("shop", "gone")
-    site.shell(f"for node in m1 w1; do ssh $node {shlex.quote(command)}; done")
+    site.shell("swarm compose -p gone down -v --yes")
     assert "gone_data" not in site.hosts.docker("w1", "volume", "ls")
 
 

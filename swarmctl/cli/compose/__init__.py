@@ -5,6 +5,8 @@
 - ``tasks``: describes their tasks in Compose's terms.
 - ``up``, ``listing`` (``ls``, ``ps``), ``execution`` (``exec``, ``run``), ``logs`` and ``stats``:
   commands.
+- ``lifecycle`` (``stop``, ``start``, ``restart``) and ``down``: commands that build on
+  ``deployed``, ``running`` and ``removal``.
 - ``log_reader`` and ``merging``: read several logs, and sort their lines.
 - ``alternatives``: what to use in place of Compose's other commands and flags.
 - ``releases``: ``releases`` and ``rollback``. They build on :mod:`swarmctl.cli.deploy`.
