@@ -17,6 +17,7 @@ from support.managers.scheduling.stops import StopChecker, request
 
 from manager.cluster.homes import forget_homes
 from manager.cluster.service_status import count_tasks
+from manager.cluster.services import roll_back_service
 from manager.scheduler.lifecycle import restart_service, start_service, stop_service
 from manager.scheduler.report import report_rollout
 from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, SCHEDULER_LABEL, STICKY_LABEL
@@ -160,6 +161,23 @@ def test_a_failed_restart_pauses_and_rolls_nothing_back(world):
     assert status(world) == "completed"
 
 
+def test_a_stop_ends_a_restart(world):
+    deploy(world, world.spec("web", replicas=3))
+    do(world, restart_service, 0.1)
+    do(world, stop_service)
+    do(world, start_service)
+    assert (status(world), len(running(world))) == (None, 3)
+
+
+def test_an_interrupted_rollback_resumes_as_a_rollback(world):
+    deploy(world, world.spec("web", replicas=3))
+    deploy(world, world.spec("web", replicas=3))
+    call(world, roll_back_service)
+    do(world, stop_service)
+    do(world, start_service, 30)
+    assert status(world) == "rollback_completed"
+
+
 def test_a_restart_does_not_replace_an_unfinished_update(world):
     deploy(world, world.spec("web"))
     deploy(world, world.spec("web"))
@@ -190,6 +208,8 @@ def test_only_a_removed_service_loses_its_homes(world):
         return sorted(home.node_id for home in world.store.view.clusters.only().slot_homes)
 
     deploy(world, labelled(world.spec("web", replicas=3), {STICKY_LABEL: "true"}))
+    world.update("web", lambda spec: scaled(spec, 0))
+    world.run(10)
     assert forget() == ["n1", "n2", "n3"]
     world.remove("web")
     assert forget() == ["n2"]
