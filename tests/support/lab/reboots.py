@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import tempfile
 from collections.abc import Sequence
 
 from swarmctl.lab import hosts, processes
@@ -21,19 +20,14 @@ def cut_power(lab: Lab, names: Sequence[str]) -> None:
     for name in names:
         processes.kill_all(state, name)
     for name in names:
-        with tempfile.TemporaryDirectory() as keep:
-            folder = state.state_dir(name)
-            disk = shutil.move(folder, keep) if folder.exists() else None
-            config = state.config(name)
-            settings = config.read_text() if config.exists() else ""
-            hosts.remove_host(state, name)
-            hosts.create_host(state, state.require(name))
-            if settings:
-                config.parent.mkdir(parents=True, exist_ok=True)
-                config.write_text(settings)
-            if disk:
-                shutil.rmtree(folder, ignore_errors=True)
-                shutil.move(disk, folder)
+        # It has the daemon's state and settings, and by default the engine's data.
+        folder = state.state_dir(name).parent
+        disk = folder.rename(folder.with_suffix(".disk")) if folder.exists() else None
+        hosts.remove_host(state, name)
+        hosts.create_host(state, state.require(name))
+        if disk:
+            shutil.rmtree(folder, ignore_errors=True)
+            disk.rename(folder)
     for name in names:
         # As under systemd, the network plugin is there before the engine asks for it.
         if state.require(name).role != "bare":
