@@ -29,7 +29,7 @@ DISCOVERY: Final = "overswarm.discovery"
 SRV: Final = "overswarm.srv"
 FAMILIES: Final = (PUBLISH, VIP, ADDRESS, DISCOVERY, SRV)
 
-FALLBACK: Final = f"{DISCOVERY}.fallback"
+FALLBACK: Final = "overswarm.discovery.fallback"
 """Boolean label: a name that no healthy task has leads to the starting ones.
 
 It is not a value of :data:`DISCOVERY`, whose changes replace tasks, also for older releases.
