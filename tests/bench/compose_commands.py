@@ -2,6 +2,7 @@
 
 Each program has a host and an engine of its own. The project has three services, which have logged
 100 lines each, and ten releases. The time is measured on the host, from the start of the process.
+The file plainly states the project's name. If only Compose can work it out, ours start Compose too.
 """
 
 from __future__ import annotations
@@ -75,4 +76,4 @@ def _write_project(file: Path, release: int) -> None:
         "deploy": {"labels": {"release": str(release)}},  # replaces no task
     }
     services = dict.fromkeys(("web", "worker", "db"), service)
-    file.write_text(json.dumps({"name": "daily", "services": services}))
+    file.write_text(f"name: daily\nservices: {json.dumps(services)}\n")

@@ -186,6 +186,9 @@ def _check_listings(sh):
         ("c-1", "w1", "running", "2"),
     ]
     assert re.search(r"b-1 +m1 +Up .* 1 +\*:8091->80/tcp", sh("compose ps"))
+    sh("compose stop c")
+    assert re.search(r"(?m)^c +Stopped$", sh("compose ps"))
+    assert re.search(r"c-1 +w1 +Exited .* \(stopped\)", sh("compose ps -a"))
 
 
 def _check_advice(sh):

@@ -318,7 +318,7 @@ def test_a_replica_returns_to_its_data_as_the_manual_describes(site):
     site.shell("swarm service rm stray")
 
 
-def test_a_project_is_removed_with_its_volumes_as_the_manual_describes(site, tmp_path):
+def test_the_volume_of_a_one_off_task_is_removed_with_its_project(site, tmp_path):
     (tmp_path / "compose.yaml").write_text(
         "services: {app: {image: busybox, pull_policy: never, deploy: {replicas: 0},"
         " volumes: ['data:/data']}}\nvolumes: {data: {}}"

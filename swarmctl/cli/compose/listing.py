@@ -218,6 +218,7 @@ def _status(replica: Replica) -> str:
     if replica.state == "unknown":
         return "Unknown (node unreachable)"
     if replica.state == "exited" and container.get("ContainerID") and status["State"] != "rejected":
-        return f"Exited ({container.get('ExitCode', 0)}) {age} ago"
+        note = " (stopped)" if replica.service.get("Stopped") else ""
+        return f"Exited ({container.get('ExitCode', 0)}) {age} ago{note}"
     state: str = status["State"].capitalize()
     return f"{state}: {status['Err']}" if status.get("Err") else state

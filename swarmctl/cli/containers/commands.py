@@ -246,7 +246,9 @@ def ps(client: Client, show_all: bool, options: ListOptions) -> None:
     """List the containers without an image."""
     ctx = click.get_current_context()
     if ctx.args:
-        ctx.fail(service_hint(ctx.args[0], "ps") or f"Got unexpected argument ({ctx.args[0]})")
+        ctx.fail(
+            service_hint(ctx.args[0], "ps") or f"Got unexpected extra argument ({ctx.args[0]})"
+        )
     request = local_pb2.ListContainersRequest(all=show_all or "status" in options.filters)
     rows = [
         _row(container, options)
