@@ -164,7 +164,7 @@ def site(tmp_path_factory):
         )
         deployed = site.shell(example("deploy-by-push"), directory=site.folder / "shallow")
         assert "shop is deployed" in deployed.stdout
-        assert "swarm service run" in deployed.stderr
+        assert "swarm compose run" in deployed.stderr
         yield site
 
 
