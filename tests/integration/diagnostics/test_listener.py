@@ -41,12 +41,15 @@ class Manager(diagnostics_pb2_grpc.DiagnosticsServicer):
 
 
 class Answers:
-    async def answer(self, question: Question) -> Facts:
+    async def answer_leader(self, question: Question) -> Facts:
         if question.node is not None:
             return Facts(node=NodeFacts(hostname="w1"))
         if question.find is not None:
             raise NotFoundError("nothing found")
         raise ZeroDivisionError
+
+    def stop_watches(self) -> None:
+        """It has none."""
 
 
 @pytest.fixture

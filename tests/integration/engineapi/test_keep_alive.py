@@ -100,7 +100,9 @@ async def test_each_request_is_routed_separately(host, first, status):
 
 
 @pytest.mark.parametrize("leave", ["close", "write_eof"])
-@pytest.mark.parametrize("line", ["GET /events", "GET /logs", "POST /wait", "POST /slow"])
+@pytest.mark.parametrize(
+    "line", ["GET /events", "GET /containers/c/logs", "POST /wait", "POST /slow"]
+)
 async def test_a_silent_stream_is_released_when_its_client_leaves(host, line, leave, monkeypatch):
     monkeypatch.setattr(proxy, "HALF_CLOSE_SECONDS", 0)
     _, writer = await host.send(f"{line} HTTP/1.1\n\n")
