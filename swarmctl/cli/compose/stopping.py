@@ -27,7 +27,8 @@ _BATCH: Final = 1000
 class Stopper:
     """Gives each service its order once the tasks of its dependents have ended.
 
-    A task on an unreachable node holds up no other service.
+    Only a node or its keeper can confirm a task's end. A task on an unreachable node holds up no
+    other service.
 
     Args:
         client: the connection to the daemon.
@@ -54,6 +55,7 @@ class Stopper:
         self._over: set[str] = set()
         self._absent_since: dict[str, float] = {}
         self._problems: dict[str, str] = {}
+        self._orphans: dict[str, Task] = {}
 
     def run(self, timeout: float) -> list[str]:
         """Return a line for each service that may still run. ``timeout`` is in seconds, or 0."""
@@ -61,6 +63,8 @@ class Stopper:
         while self._over != self._ids.keys():
             before = len(self._over)
             try:
+                if not self._ordered:  # Orphaned tasks are deleted as soon as their service is.
+                    self._read_tasks(self._ids)
                 self._give_orders()
                 self._observe()
             except TRANSIENT:
@@ -88,11 +92,10 @@ class Stopper:
 
     def _observe(self) -> None:
         names = sorted(self._ordered - self._over)
-        ids = [service_id for name in names for service_id in self._ids[name]]
-        tasks: list[Task] = []
-        for start in range(0, len(ids), _BATCH):
-            tasks += filter(may_run, self._client.tasks(service_ids=ids[start : start + _BATCH]))
-        nodes = {node.id: node for node in self._client.nodes()} if tasks else {}
+        tasks = self._read_tasks(names)
+        nodes = {node.id: node for node in self._client.nodes()} if tasks or self._orphans else {}
+        absent = {node.id for node in nodes.values() if not meaning_of(node).takes_orders}
+        tasks += (task for task in self._orphans.values() if task.node_id in absent)
         lost = {node.id for node in nodes.values() if self._is_lost(node)}
         for name in names:
             places = {task.node_id for task in tasks if task.service_id in self._ids[name]}
@@ -110,6 +113,15 @@ class Stopper:
                 self._problems[name] = f"is still stopping on {hosts} (--wait-timeout)"
                 continue
             self._over.add(name)
+
+    def _read_tasks(self, names: Collection[str]) -> list[Task]:
+        """Return the tasks that may run, and note those that were given up with their nodes."""
+        ids = [service_id for name in names for service_id in self._ids[name]]
+        tasks: list[Task] = []
+        for start in range(0, len(ids), _BATCH):
+            tasks += self._client.tasks(service_ids=ids[start : start + _BATCH])
+        self._orphans |= {it.id: it for it in tasks if it.status.state is TaskState.ORPHANED}
+        return list(filter(may_run, tasks))
 
     def _is_lost(self, node: Node) -> bool:
         if meaning_of(node).takes_orders:
