@@ -16,8 +16,11 @@ from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.model import Project
 from swarmctl.deploy.specs import mounts_of
 
-_ANONYMOUS: Final = re.compile(r".+_[0-9a-f]{8}_\d*")
-"""Matches the names that ``swarm deploy`` gives to anonymous volumes."""
+_ANONYMOUS: Final = re.compile(r".+_[0-9a-f]{8}_(\d*|[0-9a-z]{25})")
+"""Matches the names that ``swarm deploy`` gives to anonymous volumes: by slot, or by node ID."""
+
+_HELD_BY_TASK: Final = re.compile(r"container (.+)\.[0-9a-z]+\.[0-9a-z]{25} uses it")
+"""Matches a node's report that a task has a volume, and captures the name of the service."""
 
 _PLACEHOLDER: Final = re.compile(r"\{\{.*?\}\}")
 
@@ -48,17 +51,21 @@ class VolumeChoice:
 
     @property
     def own_names(self) -> list[str]:
-        """The names of the volumes that would be removed wherever they exist."""
-        volumes = (ProjectVolume(name=name) for name in sorted(self.names))
-        return [item.name for item in volumes if self.concerns(item) and not self.why_kept(item)]
+        """The volumes that would be removed wherever they exist, with ``*`` for a placeholder."""
+        volumes = (ProjectVolume(name=name) for name in self.names)
+        names = {item.name for item in volumes if self.concerns(item) and not self.why_kept(item)}
+        sources = {mount.source for mount in _volumes(self.removed) if self._is_own(mount)}
+        if self.is_whole:
+            sources |= {name for name, is_external in self._declared.items() if not is_external}
+        return sorted(names | {_PLACEHOLDER.sub("*", name) for name in sources if "{{" in name})
 
     @property
     def may_have_volumes(self) -> bool:
-        """Whether a node that cannot be asked may have one of the project's volumes."""
-        is_known = bool(self.removed) or self.file is not None
-        return (
-            not is_known or bool(self.own_names) or any(map(self._is_own, _volumes(self.removed)))
-        )
+        """Whether a node that cannot be asked may have one of the project's volumes.
+
+        Only the services tell which anonymous volumes there are, since images declare some.
+        """
+        return not self.removed or bool(self.own_names)
 
     def concerns(self, volume: ProjectVolume) -> bool:
         """Return whether a volume is worth a line, be it removed or kept."""
@@ -71,7 +78,10 @@ class VolumeChoice:
     def why_kept(self, volume: ProjectVolume) -> str:
         """Return why a volume that :meth:`concerns` the project stays, or an empty string."""
         mounts = _mounting(self.removed, volume.name)
-        if self._declared.get(volume.name) or not all(map(self._is_own, mounts)):
+        declared = [
+            external for name, external in self._declared.items() if _fits(name, volume.name)
+        ]
+        if any(declared) or not all(map(self._is_own, mounts)):
             return "it is external"
         if volume.is_shared:
             return "it is shared storage"
@@ -80,10 +90,18 @@ class VolumeChoice:
         for spec in self.others:
             if _mounting([spec], volume.name):
                 return f"service {spec.annotations.name} uses it"
-        is_named = mounts or volume.name in self._declared or _ANONYMOUS.fullmatch(volume.name)
+        is_named = mounts or declared or _ANONYMOUS.fullmatch(volume.name)
         if self.file is not None and not is_named:
             return "the Compose file does not name it"
         return ""
+
+    def is_held_briefly(self, reason: str) -> bool:
+        """Return whether a node's reason for keeping a volume is a task of a removed service."""
+        match = _HELD_BY_TASK.fullmatch(reason)
+        if match is None or any(spec.annotations.name == match[1] for spec in self.others):
+            return False
+        is_removed = any(spec.annotations.name == match[1] for spec in self.removed)
+        return is_removed or match[1].startswith(f"{self.project}_")
 
     def homeless(self, with_homes: Iterable[str], found: Collection[ProjectVolume]) -> set[str]:
         """Return those of the services ``with_homes`` that leave no data on their nodes.
@@ -132,14 +150,19 @@ def _volumes(specs: Iterable[ServiceSpec]) -> list[Mount]:
 
 
 def _mounting(specs: Iterable[ServiceSpec], volume: str) -> list[Mount]:
-    """Return the mounts that may lead to a volume. A placeholder stands for any text."""
+    """Return the mounts that may lead to a volume."""
     mounts = []
     for spec in specs:
         for mount in _volumes([spec]):
             source = re.sub(r"\{\{\s*\.Service\.Name\s*\}\}", spec.annotations.name, mount.source)
-            if re.fullmatch(".*".join(map(re.escape, _PLACEHOLDER.split(source))), volume):
+            if _fits(source, volume):
                 mounts.append(mount)
     return mounts
+
+
+def _fits(template: str, name: str) -> bool:
+    """Return whether a template may yield a name. A placeholder stands for any text."""
+    return bool(re.fullmatch(".*".join(map(re.escape, _PLACEHOLDER.split(template))), name))
 
 
 def _is_host_data(mount: Mount) -> bool:

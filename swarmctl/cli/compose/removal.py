@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Collection
 from typing import Final
@@ -60,6 +61,7 @@ class Removal:
     def carry_out(self, timeout: float) -> None:
         """Remove everything that can be. Raises PreconditionError, which names what remains."""
         project = self._project
+        deadline = time.monotonic() + (timeout or math.inf)
         ids = self._service_ids()
         self._has_found |= bool(ids)
         stopper = Stopper(project.client, ids, project.graph, self._remove_service, "removed")
@@ -68,7 +70,7 @@ class Removal:
             for kind in ("secret", "config", "network"):
                 self._remove_all(kind)
         if self._volumes is not None:
-            remaining += self._volumes.remove()
+            remaining += self._volumes.remove(deadline)
         if remaining:
             raise PreconditionError("\n".join([f"parts of {project.name} remain:", *remaining]))
         if not self._has_found:

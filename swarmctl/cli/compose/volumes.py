@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Sequence
 
 import click
 
@@ -14,6 +15,7 @@ from swarm.reports.volumes import MAX_REMOVED, ProjectVolume, ProjectVolumesQues
 from swarmctl.cli.compose.deployed import DeployedProject
 from swarmctl.cli.compose.running import old_managers_refused
 from swarmctl.cli.printing.output import print_list, print_warning
+from swarmctl.cli.services.wait import POLL_INTERVAL
 from swarmctl.deploy.project_volumes import VolumeChoice
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.text import printable
@@ -50,12 +52,12 @@ class Volumes:
             print_list(rows, {"Name": "VOLUME", "Node": "NODE", "Action": "ACTION"}, form="table")
         return any(map(self._doomed, self._answers))
 
-    def remove(self) -> list[str]:
-        """Remove the listed volumes, and forget the homes. Return a line for all that remains."""
-        reasons: dict[tuple[str, str], str] = {}
-        for answer in self._answers:
-            for name, reason in self._remove_on(answer):
-                reasons[answer.node_id, name] = reason
+    def remove(self, deadline: float) -> list[str]:
+        """Remove the listed volumes, and forget the homes. Return a line for all that remains.
+
+        The containers of removed tasks are awaited until ``deadline``, on the monotonic clock.
+        """
+        reasons = self._remove_listed(deadline)
         earlier = {answer.node_id: answer for answer in self._answers}
         remaining: dict[str, list[str]] = {}
         found: list[ProjectVolume] = []
@@ -67,7 +69,7 @@ class Volumes:
                 lines.append(f"volume {name} on {answer.node}: {reason}")
             if answer.error and self._choice.may_have_volumes:
                 known = self._doomed(earlier.get(answer.node_id, answer))
-                suspects = ", ".join(known or self._choice.own_names) or "any"
+                suspects = ", ".join(known) or self._suspects()
                 lines.append(f"volumes on {answer.node} ({suspects}): {_why(answer)}")
             if lines:
                 remaining[answer.node_id] = lines
@@ -77,9 +79,36 @@ class Volumes:
         self._client.projects.ForgetHomes(request)
         return [line for lines in remaining.values() for line in lines]
 
-    def _remove_on(self, answer: Answer) -> Iterator[tuple[str, str]]:
-        """Remove a node's volumes, and yield the name of each that remains, with the reason."""
-        doomed = self._doomed(answer)
+    def _suspects(self) -> str:
+        """Describe the volumes that a silent node may have."""
+        names = ", ".join(self._choice.own_names)
+        if self._choice.removed:
+            return names
+        return f"{names} and any anonymous ones" if names else "any"
+
+    def _remove_listed(self, deadline: float) -> dict[tuple[str, str], str]:
+        """Return why volumes remain, by node ID and name."""
+        reasons: dict[tuple[str, str], str] = {}
+        pending = [(answer, self._doomed(answer)) for answer in self._answers]
+        while True:
+            for answer, names in pending:
+                remaining = self._remove_on(answer, names)
+                names.clear()
+                for name, reason in remaining.items():
+                    is_held = self._choice.is_held_briefly(reason)
+                    if is_held:
+                        names.append(name)
+                    if is_held and (answer.node_id, name) not in reasons:
+                        line = f"volume {name} on {answer.node}: waiting, because {reason}"
+                        click.echo(printable(line), err=True)
+                    reasons[answer.node_id, name] = reason + " (--wait-timeout)" * is_held
+            if time.monotonic() >= deadline or not any(names for _, names in pending):
+                return reasons
+            time.sleep(POLL_INTERVAL)
+
+    def _remove_on(self, answer: Answer, doomed: Sequence[str]) -> dict[str, str]:
+        """Remove volumes from a node, and return why some remain, by their names."""
+        remaining = {}
         for start in range(0, len(doomed), MAX_REMOVED):
             names = doomed[start : start + MAX_REMOVED]
             removal = VolumeRemoval(project=self._project.name, names=names)
@@ -92,9 +121,10 @@ class Volumes:
                 reasons = dict.fromkeys(names, str(error))
             for name in names:
                 if name in reasons:
-                    yield name, reasons[name]
+                    remaining[name] = reasons[name]
                 else:
                     click.echo(printable(f"volume {name} on {answer.node}: removed"), err=True)
+        return remaining
 
     def _ask(self) -> list[Answer]:
         names = tuple(sorted(self._choice.names))

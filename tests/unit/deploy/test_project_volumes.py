@@ -8,6 +8,8 @@ from swarm.reports.volumes import ProjectVolume
 from swarmctl.deploy.model import Project
 from swarmctl.deploy.project_volumes import VolumeChoice
 
+ID = "x" * 25
+
 
 def service(name, *sources, owner="shop", kind="VOLUME"):
     spec = ServiceSpec(annotations={"name": name})
@@ -52,6 +54,9 @@ def own(name="data", **fields):
         (choice(file=file()), own(project=""), ""),
         (choice(file=file()), own("old"), "the Compose file does not name it"),
         (choice(file=file()), own("shop_db_0123abcd_1"), ""),
+        (choice(file=file()), own(f"shop_db_0123abcd_{ID}"), ""),
+        (choice(file=file(name="d{{.Task.Slot}}")), own("d2"), ""),
+        (choice(file=file(name="d{{.Task.Slot}}", external=True)), own("d2"), "it is external"),
         (choice([service("shop_db", "d{{.Task.Slot}}")], is_whole=False), own("d2"), ""),
         (choice([service("shop_db", "d{{.Task.Slot}}")]), own("documents", project=""), None),
         (choice([service("shop_web")], file=file(), is_whole=False), own(), None),
@@ -77,7 +82,32 @@ def test_a_home_stays_while_it_has_data(known, found, forgotten):
     assert known.homeless(["shop_db", "shop_old_db", "blog_db"], found) == forgotten
 
 
+def test_the_volumes_of_a_silent_node_include_those_with_placeholders():
+    services = [
+        service("shop_db", "a_{{.Task.Slot}}", "b"),
+        service("x", "z{{.Node.ID}}", owner=""),
+    ]
+    assert choice(services, file=file(name="c{{.Node.ID}}")).own_names == ["a_*", "b", "c*"]
+
+
+@pytest.mark.parametrize(
+    ("container", "is_awaited"),
+    [
+        (f"shop_db.1.{ID}", True),
+        (f"shop_agent.{ID}.{ID}", True),
+        (f"renamed.1.{ID}", True),
+        (f"shop_web.1.{ID}", False),
+        (f"blog_db.1.{ID}", False),
+        ("shop_backup", False),
+    ],
+)
+def test_only_the_containers_of_removed_services_are_awaited(container, is_awaited):
+    known = choice([service("renamed")], [service("shop_web")])
+    assert known.is_held_briefly(f"container {container} uses it") == is_awaited
+
+
 def test_a_silent_node_matters_unless_the_project_is_known_to_have_no_volumes():
     assert choice().may_have_volumes
+    assert choice(file=file(external=True)).may_have_volumes
     assert choice([service("shop_db", "d{{.Task.Slot}}")]).may_have_volumes
     assert not choice([service("shop_db", "data", owner="")]).may_have_volumes
