@@ -28,7 +28,7 @@ def one_off_advice(body: Json) -> str:
     project = labels.get(PROJECT_LABEL)
     return (
         f"If {project} is deployed on the swarm, use 'swarm deploy' instead of 'docker compose up',"
-        f" and 'swarm service run {project}_SERVICE COMMAND' instead of 'docker compose run'"
+        " and 'swarm compose run' instead of 'docker compose run'"
     )
 
 

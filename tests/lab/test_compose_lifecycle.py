@@ -88,7 +88,8 @@ def test_a_project_is_stopped_started_restarted_and_removed(sh, tmp_path):
     assert runs() == ["run"]
 
     started = containers()
-    sh("swarm compose restart")
+    assert "use 'swarm compose run migrate'" in sh("swarm compose restart")
+    assert "exec pause_agent.NODE" in sh("swarm compose exec --index 2 agent true", status=1)
     assert len(containers() - started) == 5
     assert (runs(), stored(), sh.releases("Number")) == (["run"], before, [(1,)])
 

@@ -275,7 +275,7 @@ def test_compose_warns_of_a_second_writer(site):
     try:
         said = site.shell(f"{compose} create db 2>&1").stdout
         assert "service shop_db is running, and also writes to shop_data" in said
-        assert "swarm service run shop_SERVICE" in said
+        assert "'swarm compose run' instead of" in said
     finally:
         site.shell(f"{compose} rm --force")
 

@@ -48,6 +48,10 @@ class DeployedProject:
         selected = select_services(self._by_short_name, list(names))
         return {service["Spec"]["Name"] for service in selected.values()}
 
+    def short_name(self, name: str) -> str:
+        """Return the name by which the commands know the service that has ``name`` in the swarm."""
+        return next(iter(select_services(self._by_short_name, [name])))
+
     @cached_property
     def file(self) -> Project | None:
         """The selected Compose file with all its profiles. As in Compose, ``-p`` selects none."""
@@ -78,12 +82,19 @@ class DeployedProject:
 
 @contextlib.contextmanager
 def locked_project(
-    host: str | None, selection: Selection, action: str, timeout: float
+    host: str | None, selection: Selection, names: Collection[str], action: str, timeout: float
 ) -> Iterator[DeployedProject]:
-    """Hold a project's lock. ``action`` is what other commands are told to wait for."""
+    """Hold a project's lock. ``action`` is what other commands are told to wait for.
+
+    Raises:
+        NotFoundError: one of the services ``names`` is unknown. The lock is not awaited for that.
+    """
     try:
         with connect(host) as client:
             project = DeployedProject(Api(host), client, selection)
+            if names:
+                project.read_services()
+                project.select(names)
             with lock_project(client, project.name, action, timeout) as project.lock:
                 project.read_services()
                 yield project

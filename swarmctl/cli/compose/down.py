@@ -44,7 +44,7 @@ def down(
     if volumes and not (yes or sys.stdin.isatty()):
         raise PreconditionError("there is no terminal to ask before volumes are removed: use --yes")
     selection = selection_of(ctx, project_name)
-    with locked_project(ctx.obj, selection, "a removal", wait_timeout) as project:
+    with locked_project(ctx.obj, selection, services, "a removal", wait_timeout) as project:
         removal = Removal(project, services)
         must_ask = volumes and removal.list_volumes() and not yes
         if must_ask and not click.confirm("Remove these volumes and their data?", err=True):

@@ -44,6 +44,12 @@ def exec_(
     filters = {"service": [item["ID"] for item in services.values()]}
     replicas = replicas_of(services, *api.get(path("tasks", filters=filters), "/nodes"))
     running = [item for item in replicas if item.state == "running" and index in {None, item.index}]
+    if index and any(item.index == 0 for item in replicas):
+        (found,) = services.values()
+        raise PreconditionError(
+            f"service {service} is global, so its replicas have no index: pick a node with"
+            f" 'swarm service exec {found['Spec']['Name']}.NODE COMMAND'"
+        )
     if not running:
         what = f"replica {index} of service {service}" if index else f"service {service}"
         raise PreconditionError(f"{what} is not running: see 'swarm compose ps -a {service}'")

@@ -30,7 +30,7 @@ def stop(
     from swarmctl.cli.compose.running import stop_services
 
     selection = selection_of(ctx, project_name)
-    with locked_project(ctx.obj, selection, "a stop", wait_timeout) as project:
+    with locked_project(ctx.obj, selection, services, "a stop", wait_timeout) as project:
         if names := project.select(services):
             stop_services(project, names, wait_timeout)
         else:
@@ -59,7 +59,7 @@ def start(
     from swarmctl.deploy.dependencies import with_requirements
 
     selection = selection_of(ctx, project_name)
-    with locked_project(ctx.obj, selection, "a start", wait_timeout) as project:
+    with locked_project(ctx.obj, selection, services, "a start", wait_timeout) as project:
         if not project.services:
             raise not_deployed(project.name)
         names = with_requirements(project.graph, project.select(services))
@@ -90,7 +90,7 @@ def restart(
     from swarmctl.deploy.dependencies import with_dependents
 
     selection = selection_of(ctx, project_name)
-    with locked_project(ctx.obj, selection, "a restart", wait_timeout) as project:
+    with locked_project(ctx.obj, selection, services, "a restart", wait_timeout) as project:
         names = project.select(services)
         if not names:
             print_warning(str(not_deployed(project.name)))

@@ -93,7 +93,10 @@ class LogReader:
                 error = self._gather(is_new)
                 yield self._sorter.take()
                 if error is not None:
-                    raise error
+                    raise SwarmError(
+                        f"stopped following the logs: {error}; run this command again, with"
+                        " --since or --tail to skip older lines"
+                    ) from error
             if not current:
                 return
 
@@ -120,7 +123,7 @@ class LogReader:
                 if is_new(is_followed, item):
                     self._add(item)
             elif item is not None and is_followed:
-                return item.error or SwarmError("the daemon has ended the log: run this again")
+                return item.error or SwarmError("the daemon has ended the stream")
             elif item is not None and item.error is not None:
                 print_warning(str(item.error))
         if is_quiet:

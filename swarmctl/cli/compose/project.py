@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
 from swarm.contract import STACK_LABEL
@@ -32,5 +33,7 @@ def select_services(services: dict[str, Json], names: Sequence[str]) -> dict[str
     known |= {short: short for short in services}
     if unknown := [name for name in names if name not in known]:
         choice = f"choose from {listed(services)}" if services else "the project is not deployed"
+        if close := get_close_matches(unknown[0], known, n=1):
+            choice = f"did you mean {close[0]}?"
         raise NotFoundError(f"no such service: {unknown[0]}; {choice}")
     return {known[name]: services[known[name]] for name in names} if names else services

@@ -65,7 +65,8 @@ def start_services(
         if runs_once(deployed.spec) and _has_ended(report):
             requester.submit(step)
             outcome = "finished" if has_succeeded(report) else "has failed"
-            click.echo(printable(f"{name}: {outcome}, and does not run again"), err=True)
+            advice = f"to repeat it, use 'swarm compose run {project.short_name(name)}'"
+            click.echo(printable(f"{name}: {outcome}, and does not run again; {advice}"), err=True)
             continue
         if restarts and not (deployed.stopped or is_job(deployed.spec)):
             _refuse_update(report)

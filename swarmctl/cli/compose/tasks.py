@@ -49,12 +49,10 @@ class Replica:
 
         A task that fails its check is stopped, so a running one is never unhealthy.
         """
-        if self.state != "running":
-            return ""
-        if self.task["Status"]["State"] == "starting":
-            return "starting"
         test = self.task["Spec"].get("ContainerSpec", {}).get("Healthcheck", {}).get("Test")
-        return "healthy" if test and test[0] != "NONE" else ""
+        if self.state != "running" or not test or test[0] == "NONE":
+            return ""
+        return "starting" if self.task["Status"]["State"] == "starting" else "healthy"
 
     def order(self) -> tuple[Any, ...]:
         """Return a key that sorts by service and replica, with the newest task first."""

@@ -48,6 +48,7 @@ def up(
     if build and flags["no_build"]:
         raise click.UsageError("--build and --no-build contradict each other: omit one", ctx)
     flags |= asdict(selection_of(ctx, project_name))
+    flags["timeout_option"] = "--wait-timeout"
     ctx.invoke(deploy, pull=pull == "always", timeout=wait_timeout * SECOND, **flags)
     if not (detach or wait or flags["dry_run"]):
         click.echo("It runs in the background. To watch it: swarm compose logs -f", err=True)

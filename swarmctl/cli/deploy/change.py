@@ -39,6 +39,7 @@ class RolloutOptions:
 
     timeout: float
     with_registry_auth: bool
+    timeout_option: str = "--timeout"
 
 
 class Reporter:
@@ -135,7 +136,12 @@ class Change:
             check_lock=lock.check,
             unproven=unproven,
         )
-        Rollout(api=self._api, submitter=submitter, steps=self._steps).run(options.timeout)
+        Rollout(
+            api=self._api,
+            submitter=submitter,
+            steps=self._steps,
+            timeout_option=options.timeout_option,
+        ).run(options.timeout)
         if self._stack.prunes and (orphans := self._stack.orphans(self._cluster)):
             lock.check()
             remove_services(self._api, self._cluster, orphans)

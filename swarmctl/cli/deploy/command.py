@@ -43,6 +43,7 @@ def deploy(
     rollback_on_failure: bool,
     with_registry_auth: bool,
     timeout: int,
+    timeout_option: str = "--timeout",
     **selection: Any,
 ) -> None:
     """Build and deploy a Compose project, without a registry.
@@ -65,7 +66,9 @@ def deploy(
 
     api = Api(host)
     compose = Compose(Selection(**selection), api.address)
-    options = RolloutOptions(timeout=timeout / 1e9, with_registry_auth=with_registry_auth)
+    options = RolloutOptions(
+        timeout=timeout / 1e9, with_registry_auth=with_registry_auth, timeout_option=timeout_option
+    )
     try:
         with connect(host) as client:
             project = compose.read()

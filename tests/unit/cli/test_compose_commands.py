@@ -6,7 +6,9 @@ import re
 
 import pytest
 
+from swarm.errors import NotFoundError
 from swarmctl.cli.compose.listing import _count_states, _row, _with_idle_services
+from swarmctl.cli.compose.project import select_services
 from swarmctl.cli.compose.tasks import Replica
 from swarmctl.cli.main import invoke
 from swarmctl.cli.printing.fitting import fit_terminal
@@ -33,7 +35,8 @@ def replica(state, *, mode="Replicated", slot=1, node="ready", check=None, **sta
         (replica("running"), "running", r"Up \d+ years"),
         (replica("running", check=["NONE"]), "running", r"Up \d+ years"),
         (replica("running", check=["CMD", "true"]), "running", r"Up .* \(healthy\)"),
-        (replica("starting"), "running", r"Up .* \(health: starting\)"),
+        (replica("starting"), "running", r"Up \d+ years"),
+        (replica("starting", check=["CMD", "true"]), "running", r"Up .* \(health: starting\)"),
         (replica("running", node="down"), "unknown", r"Unknown \(node unreachable\)"),
         (replica("pending", Err="no suitable node"), "created", "Pending: no suitable node"),
         (replica("rejected", Err="no such image"), "exited", "Rejected: no such image"),
@@ -64,6 +67,15 @@ def test_a_service_without_a_task_has_a_row():
     services = {"a": {"Stopped": True}, "b": {}, "c": {}, "web": {}}
     rows = _with_idle_services([{"Service": "b", "Status": "Up"}], services, [replica("rejected")])
     assert [row["Status"] for row in rows] == ["Stopped", "Up", "No task", "Rejected"]
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"), [("wbe", "did you mean web?"), ("x", "choose from a, b")]
+)
+def test_an_unknown_service_gets_a_suggestion(name, advice):
+    services = {key: {"Spec": {"Name": f"shop_{key}"}} for key in [*"abcde", "web"]}
+    with pytest.raises(NotFoundError, match=re.escape(advice)):
+        select_services(services, [name])
 
 
 def test_only_a_terminal_gets_wrapped_cells(monkeypatch):

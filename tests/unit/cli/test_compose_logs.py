@@ -94,6 +94,6 @@ def test_following_neither_repeats_nor_loses_lines(reader, tail, others):
     ]:
         logs._unread.put(item)
     shown = []
-    with pytest.raises(SwarmError, match="leader"):
+    with pytest.raises(SwarmError, match=r"leader has changed; run this command again"):
         shown.extend(text for batch in logs.follow(list) for text in texts(batch))
     assert sorted(shown) == sorted(["late", "next", *others])
