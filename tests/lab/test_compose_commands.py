@@ -39,6 +39,10 @@ volumes: {{data: {{}}}}
 """
 STATES = "compose ps --format '{{.Name}} {{.Project}} {{.Service}} {{.State}} {{.Health}}'"
 FIELDS = "jq '{Name, Service, State, Health, ExitCode}'"
+UNTIL_WEB_LISTENS = (  # Compose's restart returns before the program has logged anything.
+    "compose exec -T --index 1 web busybox timeout 60"
+    " sh -c 'until wget -qO /dev/null http://127.0.0.1/hostname; do sleep 0.1; done'"
+)
 DAYS = [
     "compose ps -q",
     "compose up -d --build --wait >&2",
@@ -67,7 +71,7 @@ DAYS = [
     "cd / && compose -f $OLDPWD/compose.yaml ps --services",
     "cd / && compose ps",
     "compose stats --no-stream --format json | wc -l",
-    "compose restart web >&2",
+    f"compose restart web >&2 && {UNTIL_WEB_LISTENS}",
     "compose logs --no-log-prefix --index 1 web | grep -c 'web 2'",
     "compose restart absent",
     "compose stop web >&2",

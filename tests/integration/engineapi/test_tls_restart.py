@@ -80,7 +80,8 @@ class Host:
     async def connect(self, ca, head):
         context = self.ca.client(ca.issue())
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port, ssl=context)
-        self.stack.callback(writer.transport.abort)
+        # This also keeps the writer, which newer Pythons close once it is unreferenced.
+        self.stack.callback(lambda: writer.transport.abort())  # noqa: PLW0108
         writer.write(head + b"\r\n\r\n")
         engine = await self.engine_ends.get()
         engine.write(STREAMS[head] + b"\r\n\r\n")

@@ -9,9 +9,11 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
+from support.waiting import eventually
 
 from manager.rpc import plans
 from swarm.api.docker.swarmkit import control_pb2, types_pb2
+from swarm.api.overswarm.v1.projects_pb2 import StopServiceRequest
 from swarm.api.overswarm.v1.slots_pb2 import ReleaseSlotRequest
 from swarm.client import connect
 from swarm.contract import MANAGER_SOCKET
@@ -88,9 +90,11 @@ class Site:
         slots = SimpleNamespace(ReleaseSlot=partial(through, self.client.slots.ReleaseSlot))
         supersede = partial(through, self.client.rollouts.SupersedeRollbackTargets)
         rollouts = SimpleNamespace(SupersedeRollbackTargets=supersede)
+        projects = SimpleNamespace(StartService=partial(through, self.client.projects.StartService))
+        client = SimpleNamespace(control=control, slots=slots, rollouts=rollouts, projects=projects)
         submitter = Submitter(
             api=api,
-            client=SimpleNamespace(control=control, slots=slots, rollouts=rollouts),
+            client=client,
             stack=stack,
             read_state=self.state,
             with_registry_auth=False,
@@ -359,6 +363,7 @@ STEPS = {
     "labelled": ({}, {"deploy": {"labels": {"a": "b"}}}, Action.UPDATE, 1),
     "changed": ({}, {"image": "app:2"}, Action.RESTART, 2),
     "forced": ({}, {"depends_on": {"changed": {"restart": True}}}, Action.RESTART, 2),
+    "stopped": ({}, {}, Action.START, 2),
     "job": (JOB, JOB | {"image": "app:2"}, Action.RUN, 2),
     "pruned": (PORT, None, None, 1),
     "heir": (None, PORT, Action.CREATE, 1),
@@ -398,12 +403,19 @@ async def test_every_kind_of_step_happens_once_whichever_call_fails(site, swarm,
         site.roll_out(stack, steps, through)
         return {step.service.key: step for step in steps}
 
+    def stop(name):
+        service_id = site.state().services[name].id
+        site.client.projects.StopService(StopServiceRequest(service_id=service_id))
+        tasks = partial(site.client.tasks, service_ids=[service_id])
+        eventually(lambda: any(task.status.state <= TaskState.RUNNING for task in tasks()), False)
+
     def await_move(name):
         asyncio.run_coroutine_threadsafe(workers.await_move(name), loop).result()
 
     running = asyncio.create_task(workers.run())
     try:
         await asyncio.to_thread(deploy, 0, lambda function, *arguments: function(*arguments))
+        await asyncio.to_thread(stop, "shop_stopped")
         steps = await asyncio.to_thread(deploy, 1, EveryCallFails(kind, await_move))
     finally:
         running.cancel()
