@@ -126,7 +126,7 @@ class EngineNetworks:
         An error can be permanent, for example if the node lacks the ``--config-from`` network.
         """
         self._lock = asyncio.Lock()
-        self._changes = 0  # The number of networks that we or a user have tried to change.
+        self._changes = 0  # Counts what may have outdated the list, apart from events.
         self._listing: _Listing | None = None
 
     async def load(self) -> None:
@@ -217,6 +217,7 @@ class EngineNetworks:
     async def refresh(self) -> None:
         """Read the engine's networks now, without waiting for its next event."""
         if self._docker.version.api and not self._docker.version.podman:
+            self._changes += 1  # The next pass must not go back to an older list.
             await self._show_subnets(await self._docker.networks())
 
     async def _list(self) -> Sequence[EngineNetwork]:

@@ -172,6 +172,10 @@ class Plugins:
         await self.subnets.swarm.until(lambda: self.subnets.swarm.value is not None)
         if self._cni is not None:
             await self._cni.read()
+        await self.read_docker_networks()
+
+    async def read_docker_networks(self) -> None:
+        """Read Docker's networks now, if it is running."""
         if self._docker.value is not None and self.engine.is_up:
             await self._docker.value.networks.refresh()
 

@@ -276,7 +276,7 @@ class ImageContainer(EngineContainer):
         except EngineError as error:
             with contextlib.suppress(SwarmError):
                 await self.observe()  # Read its exit code.
-            reason = self._wiring.explain(error)
+            reason = await self._wiring.explain(error)
             raise CommandError(f"starting container failed: {reason}", 127) from error
         except SwarmError as error:
             if isinstance(error, UnavailableError) and await self._has_failed_since(before):

@@ -27,7 +27,7 @@ from agent.tasks.image_spec import NetworkSettings
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DERIVED_MAC_OPTION, PREDEFINED_LABEL
 from swarm.docker.client import EngineError
-from swarm.errors import DeadlineError
+from swarm.errors import DeadlineError, SwarmError
 from swarm.linux.netns import NetnsDirectory
 from swarm.model import NetworkAttachment, PublishMode, Task
 from swarm.settings.interfaces import has_docker_names
@@ -186,10 +186,12 @@ class Wiring:
         adapted = [self._for_engine(endpoint, gateway) for endpoint in wanted]
         return self._networks.expected.expecting(container_id, adapted)
 
-    def explain(self, error: EngineError) -> str:
+    async def explain(self, error: EngineError) -> str:
         """Return the reason for a failed start. If two networks overlap, it names them."""
         if _ROUTE_CONFLICT not in str(error):
             return str(error)
+        with contextlib.suppress(SwarmError):  # Docker creates its gateway bridge without an event.
+            await self._host.plugins.read_docker_networks()
         joined = {assigned.network.spec.annotations.name for assigned in self._task.networks}
         networks = [assigned.network for assigned in self._task.networks]
         for overlap in self._host.plugins.subnets.overlaps(networks):

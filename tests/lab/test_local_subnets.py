@@ -130,15 +130,43 @@ def test_a_local_network_avoids_the_ipv6_subnet_of_an_overlay(hosts: Engines) ->
     assert_disjoint(subnets(hosts, "m1", "six", "private", "one", "two", "three"))
 
 
-def test_an_overlap_is_explained_and_its_remedy_works(hosts: Engines) -> None:
-    """The user's own gateway bridge has the ingress network's subnet, which Docker accepts."""
+def bridge_in_ingress(hosts: Engines, app: str) -> None:
+    """The user's own gateway bridge gets the ingress network's subnet, which Docker accepts."""
     (ingress,) = subnets(hosts, "m1", "ingress")
     name = ("--opt", "com.docker.network.bridge.name=docker_gwbridge")
     docker(hosts, "w1", "network", "create", "--subnet", str(ingress), *name, "docker_gwbridge")
-    docker(hosts, "m1", "network", "create", "-d", "overlay", "app")
-    create_service(hosts, "web", "--network", "app", "-p", "8080:8080", "--restart-delay", "2s")
+    create_service(hosts, "first", "--network", app)
+
+
+def ingress_in_bridge(hosts: Engines, app: str) -> None:
+    """A new ingress network gets the subnet of the bridge, which Docker made without an event."""
+    run = hosts.cluster.lab.run
+    remove = ("sh", "-c", "echo y | docker network rm ingress")
+    eventually(lambda: run("m1", *remove).returncode, lambda code: not code)
+    create_service(hosts, "first", "--network", app)
+    eventually(lambda: docker(hosts, "m1", "service", "ls"), lambda text: "1/1" in text)
+    (bridge,) = subnets(hosts, "w1", "docker_gwbridge")
+    create = ("network", "create", "-d", "overlay", "--ingress")
+    docker(hosts, "m1", *create, "--subnet", str(bridge), "ingress")
+
+
+@pytest.mark.parametrize("cause", [bridge_in_ingress, ingress_in_bridge])
+def test_an_overlap_is_explained_and_its_remedy_works(hosts: Engines, cause, request) -> None:
+    app = cause.__name__
+    docker(hosts, "m1", "network", "create", "-d", "overlay", app)
+    cause(hosts, app)
+    (ingress,) = subnets(hosts, "m1", "ingress")
+    create_service(hosts, "web", "--network", app, "-p", "8080:8080", "--restart-delay", "2s")
     both = f"network docker_gwbridge ({ingress}) overlaps the overlay network ingress ({ingress})"
     remedy = "docker network rm docker_gwbridge"
+
+    def remove_the_bridge() -> None:
+        eventually(
+            lambda: hosts.cluster.lab.run("w1", *remedy.split()).returncode, lambda code: not code
+        )
+
+    request.addfinalizer(remove_the_bridge)
+    request.addfinalizer(lambda: docker(hosts, "m1", "service", "rm", "first", "web"))
     errors = eventually(
         lambda: docker(hosts, "m1", "service", "ps", "--no-trunc", "web"), lambda text: both in text
     )
@@ -148,11 +176,15 @@ def test_an_overlap_is_explained_and_its_remedy_works(hosts: Engines) -> None:
         assert both in report
         assert remedy in report
 
+    # Without the drain, a restarting task can make Docker take the same subnet again at once.
+    docker(hosts, "m1", "node", "update", "--availability", "drain", "w1")
+    on_worker = ("--filter", "node=w1", "--format", "{{.CurrentState}}", "first", "web")
     eventually(
-        lambda: hosts.cluster.lab.run("w1", *remedy.split()).returncode, lambda code: not code
+        lambda: docker(hosts, "m1", "service", "ps", *on_worker).splitlines(),
+        lambda states: all(state.startswith(("Failed", "Shutdown")) for state in states),
     )
+    remove_the_bridge()
+    docker(hosts, "m1", "node", "update", "--availability", "active", "w1")
     assert hosts.eventually_fetches("m1", f"http://{hosts.address('w1')}:8080/")
-    assert_disjoint(
-        subnets(hosts, "m1", "ingress", "app") + subnets(hosts, "w1", "docker_gwbridge")
-    )
+    assert_disjoint(subnets(hosts, "m1", "ingress", app) + subnets(hosts, "w1", "docker_gwbridge"))
     assert remedy not in " ".join(hosts.cluster.attempt("m1", "doctor").stdout.split())
