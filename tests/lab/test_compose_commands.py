@@ -43,6 +43,7 @@ UNTIL_WEB_LISTENS = (  # Compose's restart returns before the program has logged
     "compose exec -T --index 1 web busybox timeout 60"
     " sh -c 'until wget -qO /dev/null http://127.0.0.1/hostname; do sleep 0.1; done'"
 )
+PAD_TO_WEB = "sed 's/^db-1  |/db-1   |/'"
 DAYS = [
     "compose ps -q",
     "compose up -d --build --wait >&2",
@@ -139,7 +140,7 @@ class Project:
     def results(self, commands):
         return [
             (
-                command.replace(" --yes", ""),
+                command.replace(" --yes", "").replace(f" | {PAD_TO_WEB}", ""),
                 result.returncode,
                 result.stdout.replace(self.name, "PROJECT"),
             )
@@ -152,8 +153,10 @@ def test_a_week_has_the_same_results_as_under_compose(docker_cluster, tmp_path):
     theirs = Project(docker_cluster, tmp_path / "theirs", WEEK, f"{engine} docker-compose")
     ours = Project(docker_cluster, tmp_path / "ours", WEEK)
     with_yes = [command.replace("down -v", "down -v --yes") for command in DAYS]
+    # Compose pads a prefix to the longest name so far, and reads the containers concurrently.
+    padded = [command.replace("logs | sort", f"logs | {PAD_TO_WEB} | sort") for command in DAYS]
     with ThreadPoolExecutor() as pool:
-        expected, actual = pool.map(Project.results, (theirs, ours), (DAYS, with_yes))
+        expected, actual = pool.map(Project.results, (theirs, ours), (padded, with_yes))
     assert actual == expected
     assert expected[DAYS.index(STATES)][2].count(" running") == 3
 
