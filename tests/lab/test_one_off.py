@@ -11,7 +11,6 @@ import signal
 import subprocess
 import termios
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 from support.application.images import Blob, Image
@@ -55,46 +54,18 @@ SECONDS = 120
 
 
 class Site:
-    """A manager and a worker, which the shell commands of a test reach with ``ssh``."""
+    """A manager and a worker, and the directory of a project."""
 
     def __init__(self, hosts, folder):
         self.hosts = hosts
         self.lab = hosts.lab
         self.folder = folder
-        self.project = folder / "m1/shop"
-        self._offer_ssh()
+        self.project = folder / "shop"
 
-    def _offer_ssh(self):
-        """Write an ``ssh`` command whose server runs on a pipe, inside the host."""
-        Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)  # only sshd's service creates it
-        key = self.folder / "key"
-        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
-        client = ""
-        for host in ("m1", "w1"):
-            home = self.folder / host
-            home.mkdir()
-            server = [shutil.which("sshd"), "-i", "-f", str(self.folder / f"{host}.conf")]
-            argv, environment = self.lab.argv(host, server)
-            kept = [name for name in environment if name.startswith(("SWARM_", "DOCKER_", "PATH"))]
-            variables = " ".join(f"{name}={environment[name]}" for name in kept)
-            Path(server[-1]).write_text(
-                f"HostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\n"
-                f"SetEnv HOME={home} {variables}\n"
-                f'ForceCommand cd {home} && eval "$SSH_ORIGINAL_COMMAND"\n'
-            )
-            client += f"Host {host}\nProxyCommand {shlex.join(argv)}\n"
-        (self.folder / "client.conf").write_text(
-            f"IdentityFile {key}\nIdentitiesOnly yes\nBatchMode yes\nStrictHostKeyChecking no\n"
-            f"UserKnownHostsFile {self.folder}/known\n{client}Host *\nProxyCommand false\n"
-        )
-        command = f'{shutil.which("ssh")} -F {self.folder}/client.conf "$@"'
-        (self.folder / "ssh").write_text(f"#!/bin/sh\nexec {command}\n")
-        (self.folder / "ssh").chmod(0o755)
-
-    def shell(self, script, *, directory=None, status=0):
-        """Run commands on the manager, and return the result."""
-        prologue = f"PATH={self.folder}:$PATH; cd {directory or self.folder / 'm1'}\n"
-        result = self.lab.run("m1", "bash", "-eo", "pipefail", "-c", prologue + script, timeout=240)
+    def shell(self, script, *, directory=None, status=0, host="m1"):
+        """Run commands, by default on the manager, and return the result."""
+        prologue = f"cd {directory or self.folder}\n"
+        result = self.lab.run(host, "bash", "-eo", "pipefail", "-c", prologue + script, timeout=240)
         assert result.returncode == status, result.stdout + result.stderr
         return result
 
@@ -143,26 +114,17 @@ def read_until(descriptor, wanted):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    """The project ``shop``, which a pipeline has deployed as the manual describes."""
+    """The project ``shop``, deployed."""
     with docker_lab("oneoff", "m1", "w1") as hosts:
         hosts.form("m1", "w1")
         hosts.docker("m1", "swarm", "update", "--dispatcher-heartbeat=60s")
         site = Site(hosts, tmp_path_factory.mktemp("site"))
-        site.shell(example("prepare-deploying-by-push"))
-        (site.project / "password").write_text("hush\n")  # not in the repository
-        checkout = site.folder / "checkout"
-        checkout.mkdir()
-        (checkout / "compose.yaml").write_text(SHOP)
-        (checkout / "Dockerfile").write_text(BARE)
-        shutil.copy(BUSYBOX, checkout / "echo")
-        site.shell(
-            "git init -q; git add .\n"
-            "git config user.name CI; git config user.email ci@example.com\n"
-            "git commit -qm first; git commit -qm second --allow-empty\n"
-            "git clone -q --depth=1 file://$PWD ../shallow",
-            directory=checkout,
-        )
-        deployed = site.shell(example("deploy-by-push"), directory=site.folder / "shallow")
+        site.project.mkdir()
+        (site.project / "password").write_text("hush\n")
+        (site.project / "compose.yaml").write_text(SHOP)
+        (site.project / "Dockerfile").write_text(BARE)
+        shutil.copy(BUSYBOX, site.project / "echo")
+        deployed = site.shell("swarm deploy", directory=site.project)
         assert "shop is deployed" in deployed.stdout
         assert "swarm compose run" in deployed.stderr
         yield site
@@ -269,15 +231,13 @@ def test_a_command_never_takes_truncated_input_for_complete(site):
 
 
 def test_compose_warns_of_a_second_writer(site):
-    node = site.node_of("shop_db")
-    shutil.copytree(site.project, site.folder / "copy", dirs_exist_ok=True)
-    compose = f"ssh {node} docker-compose --project-directory={site.folder / 'copy'}"
+    place = {"host": site.node_of("shop_db"), "directory": site.project}
     try:
-        said = site.shell(f"{compose} create db 2>&1").stdout
+        said = site.shell("docker-compose create db 2>&1", **place).stdout
         assert "service shop_db is running, and also writes to shop_data" in said
         assert "'swarm compose run' instead of" in said
     finally:
-        site.shell(f"{compose} rm --force")
+        site.shell("docker-compose rm --force", **place)
 
 
 @pytest.mark.release

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import subprocess
 from pathlib import Path
 
@@ -18,12 +19,17 @@ fi
 """
 
 
+@functools.cache
+def fetch_buildx() -> Path:
+    """Return the directory with the program, and download it if this machine has not yet."""
+    fetch = ["bash", PROJECT / "deploy/prepare-programs.sh", "buildx"]
+    return Path(subprocess.check_output(fetch, text=True).strip())
+
+
 def install_buildx(directory: Path) -> str:
     """Install the plugin in a directory, and return the value for ``DOCKER_CONFIG``."""
-    fetch = ["bash", PROJECT / "deploy/prepare-programs.sh", "buildx"]
-    programs = subprocess.run(fetch, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
     plugin = directory / "cli-plugins/docker-buildx"
     plugin.parent.mkdir(parents=True)
-    plugin.write_text(BUILDX.format(programs=programs))
+    plugin.write_text(BUILDX.format(programs=fetch_buildx()))
     plugin.chmod(0o755)
     return str(directory)

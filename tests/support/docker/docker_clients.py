@@ -58,10 +58,16 @@ class DockerLab:
 
 
 @contextlib.contextmanager
-def docker_lab(purpose: str, *hosts: str, flags=()) -> Iterator[DockerLab]:
-    """Provide hosts that are in no swarm; their engines have the image ``busybox``."""
+def docker_lab(purpose: str, *hosts: str, flags=(), settings: str = "") -> Iterator[DockerLab]:
+    """Provide hosts that are in no swarm; their engines have the image ``busybox``.
+
+    ``flags`` are for the engines, and ``settings`` is the text of ``daemon.toml``.
+    """
     require_engine()
     with clean_lab(purpose) as lab:
+        for host in hosts if settings else ():
+            lab.state.config(host).parent.mkdir(parents=True)
+            lab.state.config(host).write_text(settings)
         lab.build(hosts)
         engines = start_engines(lab, hosts, *flags)
         try:
