@@ -6,7 +6,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -39,7 +38,8 @@ from swarm.contract import EXIT_CODE_KEY
 from swarm.model import Cluster, ClusterSpec, Network, Node, Service, Task
 from swarm.net import grpc_options
 from swarm.net.grpc_errors import explain
-from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
+from swarm.process.daemon_socket import DaemonUnreachableError as DaemonUnreachableError  # noqa: PLC0414
+from swarm.process.daemon_socket import socket_path, why_unreachable
 
 CALL_TIMEOUT: Final = 30.0
 """Default timeout of unary calls, in seconds."""
@@ -133,7 +133,7 @@ class Client:
 
 @contextmanager
 def connect(host: str | None = None) -> Iterator[Client]:
-    """Connect to the daemon at ``unix:///path``; see :func:`socket_path` for the default.
+    """Connect to the daemon at ``unix:///path`` or ``ssh://host``; see :func:`socket_path`.
 
     Raises:
         DaemonUnreachableError: no daemon answers.
@@ -175,23 +175,10 @@ def translate_error(error: Any, path: str) -> errors.SwarmError:
     """Convert a gRPC error from the daemon socket at ``path`` to a :class:`SwarmError`."""
     code = error.code()
     details = explain(error, "the daemon")
-    if code is grpc.StatusCode.UNAVAILABLE and not _is_listening(path):
-        return DaemonUnreachableError.at(path)
+    # gRPC reports UNAVAILABLE both if the daemon is down and if it cannot reach a manager.
+    if code is grpc.StatusCode.UNAVAILABLE and (reason := why_unreachable(path)):
+        return reason
     exit_code = dict(error.trailing_metadata() or ()).get(EXIT_CODE_KEY)
     if exit_code is not None:
         return CommandNotStartedError(details, int(exit_code))
     return errors.error_of(code.name, details)
-
-
-def _is_listening(path: str) -> bool:
-    """Return whether a daemon accepts connections on the socket at ``path``.
-
-    gRPC reports UNAVAILABLE both if the daemon is down and if it cannot reach a manager.
-    """
-    with socket.socket(socket.AF_UNIX) as probe:
-        probe.settimeout(1)
-        try:
-            probe.connect(path)
-        except OSError:
-            return False
-    return True

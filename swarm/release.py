@@ -47,6 +47,25 @@ def require_compatible(who: str, theirs: str, ours: str = "") -> None:
     )
 
 
+def require_compatible_server(host: str, theirs: str, ours: str = "") -> None:
+    """Check that a host that is managed over SSH is at most one minor release away from us.
+
+    Raises:
+        PreconditionError: the version is incompatible or malformed.
+    """
+    ours = ours or version()
+    client, server = _release_untrusted(ours), _release_untrusted(theirs)
+    if client[0] == server[0] and abs(client[1] - server[1]) <= 1:
+        return
+    wanted = f"{server[0]}.{server[1]}"
+    remedy = f"upgrade the server, or install the client of {wanted} here"
+    if client < server:
+        remedy = f"upgrade this client to {wanted}"
+    raise PreconditionError(
+        f"{host} has Overswarm {theirs}, which does not work with this client's {ours}: {remedy}"
+    )
+
+
 def _release_untrusted(text: str) -> tuple[int, int]:
     match = re.match(r"(\d{1,6})\.(\d{1,6})(?!\d)", text, re.ASCII)
     if match is None:

@@ -9,7 +9,7 @@ import io
 import json
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, BinaryIO, Final
 from urllib.parse import quote, urlencode
 
@@ -23,7 +23,7 @@ from swarm.errors import (
     UnavailableError,
     error_of,
 )
-from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
+from swarm.process.daemon_socket import DaemonUnreachableError, socket_path, why_unreachable
 
 CALL_TIMEOUT: Final = 60.0
 """Request timeout in seconds. It allows for the API process starting on the first request."""
@@ -43,17 +43,18 @@ _ERRORS: Final[Mapping[int, type[SwarmError]]] = {
 
 
 class Api:
-    """A client for the Docker API of the daemon at ``host``, given as ``unix:///path``.
+    """A client for the Docker API of the daemon at ``host``, a ``unix://`` or ``ssh://`` URL.
 
     The default comes from :func:`swarm.process.daemon_socket.socket_path`. Methods raise
     DaemonUnreachableError if the daemon is not running, and another SwarmError if a request fails.
     """
 
     def __init__(self, host: str | None = None) -> None:
+        self.host = host
         self._daemon = socket_path(host)
         self._socket = f"{self._daemon.rpartition('/')[0]}/{DOCKER_SOCKET}"
         self.address = f"unix://{self._socket}"
-        """The value for ``DOCKER_HOST``."""
+        """The value for ``DOCKER_HOST``, while this process runs."""
 
     def get(self, *targets: str) -> Any:
         """GET a path and return its JSON.
@@ -104,8 +105,37 @@ class Api:
                 connection.connect(self._socket)
                 connection.sendall(head.encode() + data)
             except OSError as error:
-                raise DaemonUnreachableError.at(self._daemon) from error
-            return connection.makefile("rb")
+                raise self._unreachable() or DaemonUnreachableError.at(self._daemon) from error
+            return io.BufferedReader(_Response(connection.dup(), self._unreachable))
+
+    def _unreachable(self) -> SwarmError | None:
+        return why_unreachable(self._daemon)
+
+
+class _Response(io.RawIOBase):
+    """Reads a connection. If that ends before the first byte, it raises what ``explain`` finds."""
+
+    def __init__(self, connection: socket.socket, explain: Callable[[], SwarmError | None]) -> None:
+        self._connection = connection
+        self._explain = explain
+        self._has_begun = False
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        try:
+            count = self._connection.recv_into(buffer)
+        except ConnectionResetError:
+            count = 0
+        if not count and not self._has_begun and (reason := self._explain()):
+            raise reason
+        self._has_begun = True
+        return count
+
+    def close(self) -> None:
+        self._connection.close()
+        super().close()
 
 
 def path(*parts: str, **query: object) -> str:

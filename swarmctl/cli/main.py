@@ -8,7 +8,9 @@ import os
 import sys
 
 from swarm.errors import SwarmError
+from swarm.process.daemon_socket import ssh_sessions
 from swarm.process.footprint import GC_THRESHOLDS
+from swarm.ssh.protocol import SERVER_COMMAND
 from swarmctl.cli.api import Api
 from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import print_error
@@ -21,6 +23,9 @@ def main() -> None:
     for stream in filter(None, (sys.stdout, sys.stderr)):
         with contextlib.suppress(OSError):
             stream.flush()
+    for session in ssh_sessions():
+        with contextlib.suppress(KeyboardInterrupt):
+            session.close()
     # A normal exit can hang: it stops gRPC's threads, and then runs finalizers that need their
     # locks.
     os._exit(status)
@@ -39,21 +44,31 @@ def invoke(arguments: list[str]) -> int:
         # exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
-    except SwarmError as error:
-        print_error(str(error))
+    except (SwarmError, OSError) as error:
+        print_error(_cause_of(str(error)))
         return getattr(error, "exit_code", 1)
-    except OSError as error:
-        print_error(str(error))
-        return 1
     return status
 
 
+def _cause_of(error: str) -> str:
+    """Return an error's text, unless it only results from a lost SSH connection."""
+    for session in ssh_sessions():
+        if session.directory and (failure := session.failure()) and str(failure) not in error:
+            return str(failure)
+    return error
+
+
 def _run_view(*words: str) -> bool:
-    """Run a simple read-only command without importing click. Return False if it needs click."""
+    """Run a simple command without importing click. Return False if it needs click."""
     command = words[:2]
     names = words[2:]
     if names and command in VIEWS_OF and not any(name.startswith("-") for name in names):
         VIEWS_OF[command](Api(), names)
+        return True
+    if words == (SERVER_COMMAND,):
+        from swarmctl.cli.serve_ssh import serve
+
+        serve()
         return True
     if not names and command in VIEWS:
         VIEWS[command](Api())

@@ -6,6 +6,9 @@ from typing import Any, Final
 
 import click
 
+from swarm.contract import DOCKER_SOCKET, RUN_DIR
+from swarm.errors import InvalidArgumentError
+from swarm.ssh.address import address_of
 from swarmctl.cli.api import Api
 from swarmctl.cli.compose.alternatives import instead_of_flag
 from swarmctl.cli.containers import group as process
@@ -53,6 +56,12 @@ _COMMANDS: Final = {
     "unlock-key": "swarmctl.cli.admin.settings:unlock_key",
     "update": "swarmctl.cli.admin.settings:update",
 }
+
+_HOST_COMMANDS: Final = frozenset(
+    {"daemon", "docker-socket", "lab", "migrate", "process", *process.COMMANDS}
+)
+"""The commands that cannot work over SSH."""
+_WANTS_HELP: Final = "swarm.wants_help"
 
 _HEADINGS: Final = {
     "Common commands": "deploy compose service stack network node init join migrate doctor ui",
@@ -134,6 +143,7 @@ class _Root(Group):
         if args[0] in _DOCKER_COMMANDS and not ctx.resilient_parsing:
             ctx.obj = ctx.params["host"]
             raise DockerCommandError(f"No such command {args[0]!r}", ctx)
+        ctx.meta[_WANTS_HELP] = args[-1] in {"-h", "--help"} and len(args) <= 3
         return super().resolve_command(ctx, args)
 
 
@@ -157,8 +167,8 @@ def _print_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
 )
 @option(
     "--host",
-    "Daemon socket to connect to (default: $SWARM_HOST)",
-    metavar="unix:///PATH",
+    "Daemon to connect to: ssh://[USER@]HOST[:PORT] or unix:///PATH (default: $SWARM_HOST)",
+    metavar="URL",
     envvar="SWARM_HOST",
 )
 @flag(
@@ -181,6 +191,20 @@ def swarm(ctx: click.Context, host: str | None) -> None:
       swarm lab up            # a trial cluster on this machine
     """  # noqa: D301
     ctx.obj = host
+    _require_host(ctx, host)
+
+
+def _require_host(ctx: click.Context, host: str | None) -> None:
+    """Refuse to run a command over SSH that works on the files or programs of its own machine."""
+    name = ctx.invoked_subcommand or ""
+    if name in _HOST_COMMANDS and not ctx.meta[_WANTS_HELP] and (address := address_of(host)):
+        is_ambiguous = name in {"exec", "logs", "ps", "run", "stop"}
+        hint = f". For a project, use 'swarm compose {name}'" if is_ambiguous else ""
+        raise InvalidArgumentError(
+            f"'swarm {name}' works only on the host itself: log in with"
+            f" '{address.login_command()}' and run it there, or unset SWARM_HOST to run it here"
+            + hint
+        )
 
 
 @click.command()
@@ -208,7 +232,8 @@ def _docker_hint(error: click.UsageError) -> str:
             return " Use 'docker run --network NAME' for this option."
     elif not isinstance(error, DockerCommandError):
         return ""
-    address = Api(error.ctx.obj).address
+    remote = address_of(error.ctx.obj)
+    address = f"{remote}{RUN_DIR}/{DOCKER_SOCKET}" if remote else Api(error.ctx.obj).address
     arguments = " ".join([*command, "..."])
     return f" Use Docker's client: docker -H {address} {arguments}"
 
