@@ -1,4 +1,4 @@
-"""Writes a bug report archive with the daemon's log and the state of the host and cluster.
+"""Makes a bug report archive with the daemon's log and the state of the host and cluster.
 
 The archive omits keys, tokens, and the environment and arguments of containers. As a second line of
 defence, all content passes through :func:`redact`.
@@ -26,7 +26,6 @@ from swarm.contract import DAEMON_CONFIG, SWARM_CONFIG
 from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
-from swarm.util.files import replace_file
 from swarmctl.diagnose.check import Check
 from swarmctl.diagnose.local import netstate
 from swarmctl.diagnose.output import as_json
@@ -56,17 +55,13 @@ def redact(text: str) -> str:
     return _SECRETS.sub("[removed]", text)
 
 
-def write_bundle(path: Path, client: Client, checks: Iterable[Check], run_dir: Path) -> None:
-    """Write a bug report archive, a compressed tar file that only its owner may read.
+def make_bundle(client: Client, checks: Iterable[Check], run_dir: Path) -> bytes:
+    """Return a bug report archive, which is a compressed tar file.
 
     Args:
-        path: the file to write.
         client: a client of the local daemon, which need not be running.
         checks: the results of ``swarm doctor``.
         run_dir: the daemon's run directory.
-
-    Raises:
-        HostError: the file cannot be written.
     """
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
@@ -76,7 +71,7 @@ def write_bundle(path: Path, client: Client, checks: Iterable[Check], run_dir: P
             entry.size = len(data)
             entry.mtime = int(time.time())
             archive.addfile(entry, io.BytesIO(data))
-    replace_file(path, buffer.getvalue())
+    return buffer.getvalue()
 
 
 def _contents(client: Client, checks: Iterable[Check], run_dir: Path) -> Iterator[tuple[str, str]]:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, fields, replace
 from enum import StrEnum
+from typing import Any
 
 from swarm.contract import VXLAN_PORT
 
@@ -48,6 +49,12 @@ class Check:
     service: str = ""
     is_note: bool = False
     opens_ports: bool = False
+
+    @classmethod
+    def from_fields(cls, values: Mapping[str, Any]) -> Check:
+        """Reverse :func:`dataclasses.asdict`. A later release may have added fields."""
+        known = {field.name: values[field.name] for field in fields(cls) if field.name in values}
+        return cls(**{**known, "status": Status(values["status"])})
 
     def about(self, *, node: str = "", service: str = "") -> Check:
         return replace(self, node=node, service=service)

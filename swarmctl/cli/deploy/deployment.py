@@ -66,7 +66,8 @@ class Deployment:
     def show_plan(self) -> Change:
         """Print the plan, and return the change that carries it out."""
         change = Change(self._api, self._client, self._stack, self._cluster)
-        warn_of_exposure(self._project, self._stack, self._cluster, self._client.info().engine)
+        engine = self._client.info().engine
+        warn_of_exposure(self._project, self._stack, self._cluster, engine, self._api.host)
         self._reporter.print(self._stack)
         change.print_plan()
         return change

@@ -6,103 +6,79 @@ A port whose file names its addresses or its clients gets no warning for what th
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from functools import cached_property
-from itertools import product
-from pathlib import Path
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
 from swarm.api.docker.swarmkit.types_pb2 import PUBLISH_MODE_HOST, PortConfig
-from swarm.docker import process
 from swarm.docker.convert import Json
-from swarm.errors import HostError
-from swarm.linux.firewall import Filter
-from swarm.linux.firewall_reader import read_filters
 from swarm.settings import addressing, allowlists
-from swarmctl.cli.deploy.bridge_subnets import declared_subnets, pool_ranges
+from swarm.ssh.address import is_remote
+from swarmctl.cli.host_calls import call_host
 from swarmctl.deploy.model import ClusterState, Project, Stack, StackService
 from swarmctl.deploy.ports import port_key, protocol_of
 from swarmctl.deploy.specs import labels_of
-from swarmctl.diagnose.local.firewall import Host, read_host
-from swarmctl.diagnose.local.firewall_changes import MESH
-from swarmctl.diagnose.local.firewall_compose import (
-    lost_rule,
-    restricting_rule,
-    signature,
-    users_filters,
-)
-from swarmctl.diagnose.local.firewall_connections import InboundConnection, Interface
-from swarmctl.migrate.options import Options
 
 MAX_WARNINGS: Final = 20
 """Number of a service's ports that get a warning each. The rest are counted."""
 
-_BRIDGE: Final = "com.docker.network.bridge."
-_BINDING: Final = f"{_BRIDGE}host_binding_ipv4"
-_FREE_PORT: Final = 32768
-_PING_SECONDS: Final = 30.0
 
+class OpenPort(NamedTuple):
+    """A port without an allowlist, in the form that :mod:`.host_exposure` judges.
 
-@dataclass(frozen=True, kw_only=True)
-class HostSettings:
-    """The settings of this host and its engine that decide who reaches a container's ports."""
+    Attributes:
+        key: the port's name in labels, such as ``8080/tcp``.
+        published: its number on the host, or 0 for any.
+        target: its number in the container.
+        protocol: its protocol's name.
+        is_host_mode: whether it bypasses the routing mesh.
+        has_address: whether a label says on which addresses it is published.
+        network_mode: the service's setting in the Compose file.
+        networks: the definitions of the service's networks in the Compose file.
+    """
 
-    engine: Options
-    bridge_defaults: Mapping[str, str]
-    host: Host
-    filters: Sequence[Filter]
-    forwards: bool
-    """Whether the host would forward IPv4 packets without the daemon."""
-    lost_rules: dict[Hashable, str] = field(default_factory=dict)
-    """The results of ``lost_rule``, which is too slow to repeat for each port of a range."""
-    restrictions: dict[Hashable, str] = field(default_factory=dict)
-    """The results of ``restricting_rule``, for the same reason."""
-
-    @cached_property
-    def pool_ranges(self) -> list[str]:
-        return pool_ranges(self.engine, self.host.neighbours, self.filters)
-
-
-def read_settings(engine_socket: str) -> HostSettings:
-    """Raises HostError or OSError, above all for a user other than root."""
-    options, defaults = Options((), {}), {}
-    if engine_socket:
-        proc = Path(f"/proc/{process.answering_process(Path(engine_socket), _PING_SECONDS)}")
-        if not (proc / "comm").read_text().startswith("podman"):
-            options = Options(process.read_strings(proc / "cmdline"), process.file_settings(proc))
-            defaults = process.default_network_options(proc, "bridge")
-    return HostSettings(
-        engine=options,
-        bridge_defaults=defaults,
-        host=read_host(),
-        filters=list(users_filters(read_filters())),
-        forwards=Path("/proc/sys/net/ipv4/ip_forward").read_text().strip() == "1",
-    )
+    key: str
+    published: int
+    target: int
+    protocol: str
+    is_host_mode: bool
+    has_address: bool
+    network_mode: str
+    networks: Sequence[Json]
 
 
 def warn_of_exposure(
-    project: Project, stack: Stack, cluster: ClusterState, engine_socket: str
+    project: Project,
+    stack: Stack,
+    cluster: ClusterState,
+    engine_socket: str,
+    host: str | None = None,
 ) -> None:
     """Add a warning to the stack's report for each port that may become more open."""
     ports = list(_open_ports(stack))
     if not ports:
         return
-    try:
-        settings = read_settings(engine_socket)
-    except (HostError, OSError) as error:
+    networks = cluster.networks.values()
+    answer = call_host(
+        host,
+        "exposure",
+        engine_socket=engine_socket,
+        ports=[_describe(project, service, port)._asdict() for service, port in ports],
+        has_ipv6=any(item.spec.ingress and item.spec.ipv6_enabled for item in networks),
+        node_count=len(cluster.nodes),
+    )
+    if error := answer.get("error"):
         deployed = cluster.stack_services(stack.name).values()
         published = {port_key(port) for item in deployed for port in item.spec.endpoint.ports}
         if new := {port_key(port) for _, port in ports} - published:
+            how = "with a login as root" if is_remote(host) else "as root"
             stack.report.warn(
-                f"other hosts can reach port {', '.join(sorted(new))}. To see whether this host"
-                f" kept it private under Compose, run"
-                f" 'swarm deploy --dry-run' as root ({error})"
+                f"other hosts can reach port {', '.join(sorted(new))}. To see whether the host"
+                f" kept it private under Compose, run 'swarm deploy --dry-run' {how} ({error})"
             )
         return
     counts: Counter[str] = Counter()
-    for service, port in ports:
-        if text := _judge(project, service, port, cluster, settings):
+    for (service, port), text in zip(ports, answer["verdicts"], strict=True):
+        if text:
             counts[service.key] += 1
             if counts[service.key] <= MAX_WARNINGS:
                 stack.report.warn(f"service {service.key}: port {port_key(port)} {text}")
@@ -126,85 +102,18 @@ def _open_ports(stack: Stack) -> Iterator[tuple[StackService, PortConfig]]:
                 yield service, port
 
 
-def _judge(
-    project: Project,
-    service: StackService,
-    port: PortConfig,
-    cluster: ClusterState,
-    settings: HostSettings,
-) -> str:
-    """Return the rest of a sentence about a port, or nothing if it does not become more open."""
+def _describe(project: Project, service: StackService, port: PortConfig) -> OpenPort:
     key = port_key(port)
-    keys = (f".{key}", f".{key.partition('/')[0]}", "")
-    has_address = any(addressing.PUBLISH + suffix in labels_of(service.spec) for suffix in keys)
-    for network in _bridges(project, service.key, settings):
-        address = network["driver_opts"].get(_BINDING)
-        if address and address != "0.0.0.0" and not has_address:
-            setting = "ip" if network["name"] == "bridge" else "default-network-opts"
-            return (
-                f"is published on all addresses, but Docker's setting {setting} binds it to"
-                f" {address} under Compose: to keep that, add"
-                f' {addressing.PUBLISH}.{key}: "{address}" to deploy.labels'
-            )
-        if reason := next(_lost_protections(network, port, cluster, settings), ""):
-            return (
-                f"may be open to more clients than under Compose, because {reason}: to keep it"
-                f" private, add {allowlists.CLIENTS}.{key} to deploy.labels, with the clients'"
-                ' addresses or "none". The value "any" keeps it open without this warning'
-            )
-    return ""
-
-
-def _bridges(project: Project, key: str, settings: HostSettings) -> Iterator[Json]:
-    """Yield the networks through which Compose may publish a service, with all their options."""
-    service = project.services[key]
-    if service.get("network_mode") == "bridge":
-        options = {_BINDING: settings.engine.value("ip"), f"{_BRIDGE}name": "docker0"}
-        yield {"name": "bridge", "driver_opts": options}
-    for name in service.get("networks", ()):
-        network = project.config["networks"][name]
-        if not network.get("internal") and network.get("driver", "bridge") == "bridge":
-            options = {**settings.bridge_defaults, **network.get("driver_opts", {})}
-            yield {**network, "driver_opts": options}
-
-
-def _lost_protections(
-    network: Json, port: PortConfig, cluster: ClusterState, settings: HostSettings
-) -> Iterator[str]:
-    engine = settings.engine
-    has_nat = engine.switch("iptables") is not False
-    has_proxy = engine.switch("userland-proxy") is not False
-    if network["driver_opts"].get(f"{_BRIDGE}gateway_mode_ipv4") == "routed":
-        yield "a bridge with gateway_mode_ipv4=routed publishes no port on the host"
-    if has_nat and engine.switch("ip-forward") is False and not settings.forwards:
-        yield "Docker's setting ip-forward does not apply to services"
-    if not has_nat and not has_proxy:
-        yield "Docker's settings iptables and userland-proxy do not apply to services"
-    has_ipv6 = any(
-        item.spec.ingress and item.spec.ipv6_enabled for item in cluster.networks.values()
+    suffixes = (f".{key}", f".{key.partition('/')[0]}", "")
+    labels = labels_of(service.spec)
+    definition = project.services[service.key]
+    return OpenPort(
+        key=key,
+        published=port.published_port,
+        target=port.target_port,
+        protocol=protocol_of(port),
+        is_host_mode=port.publish_mode == PUBLISH_MODE_HOST,
+        has_address=any(addressing.PUBLISH + suffix in labels for suffix in suffixes),
+        network_mode=definition.get("network_mode", ""),
+        networks=[project.config["networks"][name] for name in definition.get("networks", ())],
     )
-    if has_ipv6 and not has_proxy and not network.get("enable_ipv6"):
-        yield "IPv6 clients reach it even without Docker's userland-proxy"
-    name = network["driver_opts"].get(f"{_BRIDGE}name", "br-0")
-    filters, host = settings.filters, settings.host
-    declared = declared_subnets(network, engine)
-    local = [*host.local, *declared]
-    spreads = has_ipv6 or len(cluster.nodes) > 1
-    restriction = ""
-    for uplink, subnet in product(host.uplinks, declared or settings.pool_ranges):
-        number = str(port.published_port or _FREE_PORT)
-        after = InboundConnection(uplink=uplink, mesh=MESH, protocol=protocol_of(port), port=number)
-        bridge = Interface(name, subnet) if has_nat else None
-        before = replace(after, mesh=bridge, target_port=str(port.target_port))
-        if port.publish_mode == PUBLISH_MODE_HOST:
-            after = replace(before, mesh=host.dockers_mesh)
-        key = signature(filters, before), signature(filters, after)
-        if key not in settings.lost_rules:
-            settings.lost_rules[key] = lost_rule(filters, before, after, local)
-        if rule := settings.lost_rules[key]:
-            yield f"{rule} no longer matches it"
-        if spreads and key not in settings.restrictions:
-            settings.restrictions[key] = restricting_rule(filters, before, local)
-        restriction = restriction or settings.restrictions.get(key, "")
-    if restriction:
-        yield f"{restriction} covers neither other nodes nor IPv6"

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import re
 import sys
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 import click
 
-from swarm.linux import libc
+from swarm.ssh.session import session_of
 from swarmctl.cli.api import Api
 from swarmctl.cli.docker_command import docker_environment, find_docker
 from swarmctl.cli.printing.output import print_warning
@@ -40,6 +41,8 @@ def stack(host: str | None, arguments: tuple[str, ...]) -> None:
     if arguments[:1] in {("deploy",), ("up",)} and {"-h", "--help"}.isdisjoint(arguments):
         _check(host, arguments[1:])
     environment = docker_environment() | {"DOCKER_HOST": address}
+    if session := session_of(host):
+        session.keep_across_exec()
     os.execve(docker, ["docker", "stack", *arguments], environment)  # noqa: S606
 
 
@@ -60,8 +63,17 @@ def _check(host: str | None, arguments: Sequence[str]) -> None:
 def _copy_stdin() -> bytes:
     """Return the standard input, and leave a copy of it in its place for the docker command."""
     data = sys.stdin.buffer.read()
-    with os.fdopen(libc.memfd_create("stack"), "w+b") as copy:
+    with _anonymous_file() as copy:
         copy.write(data)
         copy.seek(0)
         os.dup2(copy.fileno(), sys.stdin.fileno())
     return data
+
+
+def _anonymous_file() -> BinaryIO:
+    """Return a file without a name. On Linux, it is in memory, as its content may be secret."""
+    if sys.platform != "linux":
+        return tempfile.TemporaryFile()
+    from swarm.linux import libc
+
+    return os.fdopen(libc.memfd_create("stack"), "w+b")

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import base64
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import click
 
-from swarm.client import Client, connect
+from swarm.client import Client
 from swarm.contract import STATE_DIR
-from swarm.process.daemon_socket import socket_path
-from swarmctl.cli.parsing.options import DIRECTORY, option, pass_client
+from swarm.ssh.session import session_of
+from swarmctl.cli.host_calls import call_host
+from swarmctl.cli.parsing.options import option, pass_client
 from swarmctl.cli.printing.output import print_objects
 from swarmctl.cli.printing.progress import ProgressLine
 
@@ -117,16 +120,16 @@ def connectivity(client: Client, outbound: str, form: str) -> int:
 @click.command()
 @click.argument("service", required=False)
 @option("--bundle", "Also write an archive for a bug report, without keys or tokens", type=_FILE)
-@option("--state-dir", "State directory of the daemon", type=DIRECTORY, default=STATE_DIR)
+@option("--state-dir", "State directory of the daemon", metavar="DIRECTORY", default=STATE_DIR)
 @_FORMAT
 @click.pass_obj
 def doctor(
-    host: str | None, service: str | None, bundle: Path | None, state_dir: Path, form: str
+    host: str | None, service: str | None, bundle: Path | None, state_dir: str, form: str
 ) -> int:
     """Check this host and its cluster, and say how to fix problems.
 
     Run it on a manager to check all nodes. It also works while the daemon is down, and on a host
-    that is not part of a swarm yet.
+    that is not part of a swarm yet. Over SSH, it checks the remote host.
 
     It tests the published ports, networks, names and outbound access of running tasks, with
     packets that their programs never see. On a large cluster, it draws a sample. With SERVICE, it
@@ -134,19 +137,28 @@ def doctor(
 
     The exit status is 1 if something does not work. Warnings do not count.
     """
-    from swarmctl.diagnose.bundle import write_bundle
-    from swarmctl.diagnose.check import first_failure
-    from swarmctl.diagnose.doctor import examine, examine_service
+    from swarm.util.files import replace_file
+    from swarmctl.diagnose.check import Check, first_failure
     from swarmctl.diagnose.output import as_json, print_checks
 
-    with ProgressLine() as progress, connect(host) as client:
-        if service is None:
-            checks = list(examine(client, state_dir, progress=progress.step))
+    examine = partial(
+        call_host,
+        host,
+        "doctor",
+        service=service,
+        state_dir=state_dir,
+        with_bundle=bundle is not None,
+    )
+    session = session_of(host)  # before the spinner, because ssh may ask a question
+    with ProgressLine() as progress:
+        if session:
+            progress.step(f"Running the checks on {session.address.host}")
+            report = examine()
         else:
-            checks = list(examine_service(client, service, progress=progress.step))
-        if bundle is not None:
-            progress.step("Collecting the state of this host")
-            write_bundle(bundle, client, checks, Path(socket_path(host)).parent)
+            report = examine(progress=progress.step)
+    checks = list(map(Check.from_fields, report["checks"]))
+    if bundle is not None:
+        replace_file(bundle, base64.b64decode(report["bundle"]))
     failure = first_failure(checks)
     if form:
         fields = {"Works": failure is None, "Checks": list(map(as_json, checks))}
@@ -154,7 +166,9 @@ def doctor(
     else:
         print_checks(checks, fixes=True)
         if bundle is not None:
+            subject = session.address.host if session else "this host"
             click.echo(
-                f"\n{bundle} contains this host's state and log: names and addresses, but no keys."
+                f"\n{bundle} contains the state and log of {subject}: names and addresses, but no"
+                " keys."
             )
     return int(failure is not None)

@@ -12,6 +12,7 @@ import click
 from swarm.client import connect
 from swarm.errors import HostError, PreconditionError
 from swarm.process.daemon_socket import socket_path
+from swarm.ssh.session import session_of
 from swarmctl.cli.parsing.options import option
 
 _LISTEN: Final = "127.0.0.1:8377"
@@ -24,11 +25,11 @@ def ui(host: str | None, listen: str) -> None:
     """Show the cluster in a web browser, until Ctrl-C.
 
     The page shows what runs where, which paths and services fail, and traces the path between two
-    containers. Run this on a manager. It listens on loopback only; to open the page from another
-    host, forward the port:
+    containers. It needs a manager, and listens on loopback only. To open the page on your own
+    machine, run this there:
 
     \b
-      ssh -L 8377:127.0.0.1:8377 MANAGER swarm ui
+      SWARM_HOST=ssh://USER@MANAGER swarm ui
     """  # noqa: D301  # click needs the backspace character
     address, _, port = listen.rpartition(":")
     try:
@@ -69,6 +70,18 @@ async def _serve(host: str | None, address: str, port: int) -> None:
         click.echo(
             f"Open http://{shown}:{site.port}/?secret={server.secret}\nPress Ctrl-C to stop."
         )
-        await source.run()
+        await _until_disconnected(asyncio.create_task(source.run()), host)
     finally:
         await runner.cleanup()
+
+
+async def _until_disconnected(serving: asyncio.Task[None], host: str | None) -> None:
+    """Wait for the page's source. That outlasts a daemon's restart, but SSH does not come back."""
+    session = session_of(host)
+    try:
+        while not (await asyncio.wait([serving], timeout=1 if session else None))[0]:
+            if session and (failure := session.failure()):
+                raise failure
+        serving.result()
+    finally:
+        serving.cancel()

@@ -1,5 +1,6 @@
 """A deployment's warnings about ports, with real firewall rules."""
 
+import json
 import subprocess
 from dataclasses import replace
 from unittest.mock import Mock
@@ -8,7 +9,8 @@ import pytest
 
 from swarm.api.docker.swarmkit.objects_pb2 import Network
 from swarm.model import Node
-from swarmctl.cli.deploy import exposure
+from swarmctl.cli.deploy import exposure, host_exposure
+from swarmctl.cli.host_calls import call_host
 from swarmctl.deploy.model import ClusterState, Project
 from swarmctl.deploy.translate import translate
 from swarmctl.migrate.options import Options
@@ -32,6 +34,10 @@ OWN_SUBNET = {"ipam": {"config": [{"subnet": "fd00::/64"}, {"subnet": "10.5.0.0/
 LOST = "no longer matches it"
 
 
+def call_as_json(host, name, **arguments):
+    return json.loads(json.dumps(call_host(host, name, **json.loads(json.dumps(arguments)))))
+
+
 def warnings(
     monkeypatch,
     *,
@@ -47,13 +53,13 @@ def warnings(
 ):
     subprocess.run(["sh", "-ec", SETUP + rules], check=True)
     settings = replace(
-        exposure.read_settings(""),
+        host_exposure.read_settings(""),
         engine=Options(engine, dict(file)),
         bridge_defaults=dict(defaults),
         forwards=False,
     )
     if not socket:
-        monkeypatch.setattr(exposure, "read_settings", lambda _: settings)
+        monkeypatch.setattr(host_exposure, "read_settings", lambda _: settings)
     service = {"image": "db", "ports": [PORT], "networks": {"default": None}} | service
     default = {"name": "n", **dict(network)}
     config = {"name": "shop", "services": {"db": service}, "networks": {"default": default}}
@@ -63,6 +69,8 @@ def warnings(
     cluster = ClusterState(id="c", node_id="n0", nodes=members, networks=networks)
     stack = translate(project, cluster)
     stack.report.warnings.clear()
+    # As over SSH, the question and its answer must survive being JSON.
+    monkeypatch.setattr(exposure, "call_host", call_as_json)
     exposure.warn_of_exposure(project, stack, cluster, socket)
     return stack.report.warnings
 
@@ -159,8 +167,8 @@ def test_a_port_that_becomes_more_open_gets_a_warning(own_ports, monkeypatch, ca
 
 
 def test_a_range_is_searched_once_for_each_kind_of_port_and_summarised(own_ports, monkeypatch):
-    search = Mock(wraps=exposure.lost_rule)
-    monkeypatch.setattr(exposure, "lost_rule", search)
+    search = Mock(wraps=host_exposure.lost_rule)
+    monkeypatch.setattr(host_exposure, "lost_rule", search)
     ports = [{"target": 1000 + n, "published": str(2000 + n)} for n in range(100)]
     *single, rest = warnings(monkeypatch, rules=f"{USER} --dport 1050:1099", ports=ports)
     assert (len(single), search.call_count) == (exposure.MAX_WARNINGS, 2)
