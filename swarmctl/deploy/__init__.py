@@ -10,6 +10,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``container``, ``lifecycle``, ``resources``, ``mounts``, ``networks``, ``ports``, ``files``,
   ``health``: the parts of a service's spec.
 - ``pull_policy``: whether an image comes from its registry, or from this node.
+- ``rebuilds``: whether a built image is the deployed one in all but its digest.
 - ``image_volumes``: adds the volumes that only an image declares.
 - ``data``, ``host_ties``: find a service's data, and what else it needs from one host.
 - ``placement``: keeps services on those nodes.

@@ -14,7 +14,7 @@ from swarm.client import Client
 from swarm.docker.convert import Json
 from swarm.errors import NotFoundError, SwarmError
 from swarm.images.inspection import inspect_image
-from swarm.images.reference import Reference, is_swarm_image, match, parse
+from swarm.images.reference import Reference, is_swarm_image, match, parse, repository_of
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.old_images import free_replaced_images, tag_built_image
@@ -32,6 +32,7 @@ from swarmctl.deploy.model import (
     StackService,
 )
 from swarmctl.deploy.placement import is_available
+from swarmctl.deploy.rebuilds import is_rebuild
 from swarmctl.deploy.specs import labels_of, may_run_on
 from swarmctl.images import reference_of
 
@@ -62,7 +63,7 @@ class Images:
     dry_run: bool
     pull: bool
     _pinned: dict[str, PinnedImage] = field(default_factory=dict)
-    _pushed: dict[tuple[str, str], str] = field(default_factory=dict)  # by image and platform
+    _pushed: dict[tuple[str, str], str] = field(default_factory=dict)  # by source and platform
     _built: set[str] = field(default_factory=set)
     _inspected: dict[str, Json | None] = field(default_factory=dict)  # until a build or a pull
 
@@ -322,20 +323,32 @@ class Images:
         """Push a service's image from this node's engine once. Return None if that lacks it."""
         image = self.project.image_of(key)
         platform = self.project.services[key].get("platform", "")
-        if (image, platform) not in self._pushed:
-            local = self._inspect(image)
-            if local is None:
-                return None
-            self._pushed[image, platform] = self._store(image, local["Id"], platform)
-        return PinnedImage(self._pushed[image, platform])
+        local = self._inspect(image)
+        if local is None:
+            return None
+        source = self._deployed_original(key, local, platform) or image
+        if (source, platform) not in self._pushed:
+            self._pushed[source, platform] = self._store(source, image, local["Id"], platform)
+        return PinnedImage(self._pushed[source, platform])
 
-    def _store(self, image: str, image_id: str, platform: str) -> str:
+    def _deployed_original(self, key: str, local: Json, platform: str) -> str | None:
+        """Return the local tag of a service's deployed image, if ``local`` is a rebuild of it."""
+        deployed = self._deployed(key)
+        reference = match(deployed.reference) if deployed else None
+        if reference is None or reference.local_tag in (local.get("RepoTags") or ()):
+            return None
+        original = self._inspect(reference.local_tag)
+        return reference.local_tag if original and is_rebuild(local, original, platform) else None
+
+    def _store(self, source: str, image: str, image_id: str, platform: str) -> str:
+        """Push ``source``, which is either ``image`` or the tag of its deployed original."""
+        name = "" if source == image else repository_of(image)
         if self.dry_run:
-            return reference_of(self.client, image, platform=platform)
+            return reference_of(self.client, source, name=name, platform=platform)
         reference = push_with_progress(
-            self.client, image, platform=platform, project=self.project.name
+            self.client, source, name=name, platform=platform, project=self.project.name
         )
-        if image in map(self.project.image_of, self._buildable()):
+        if source == image and image in map(self.project.image_of, self._buildable()):
             tag_built_image(self.api, image, image_id, parse(reference))
         return reference
 
