@@ -1,4 +1,7 @@
-"""The ``swarm migrate`` command and its subcommands ``check``, ``status`` and ``undo``."""
+"""The ``swarm migrate`` command and its subcommands ``check``, ``status`` and ``undo``.
+
+The commands import what needs Linux when they run, because ``swarm --help`` loads this module.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NoReturn
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
 import click
 
@@ -21,26 +24,15 @@ from swarm.util.text import first_line
 from swarmctl.cli.parsing.groups import Group
 from swarmctl.cli.parsing.options import add_options, flag, is_given, option, repeatable
 from swarmctl.cli.printing.output import print_warning, printable
-from swarmctl.migrate import forward, worker
-from swarmctl.migrate.bridging import choice_of
-from swarmctl.migrate.check import (
-    CheckFailedError,
-    check_files,
-    check_swarm,
-    check_worker,
-    require_active,
-)
-from swarmctl.migrate.converter import Report
 from swarmctl.migrate.docker import Docker, manager_addresses
 from swarmctl.migrate.findings import steps_of
-from swarmctl.migrate.host import Host
-from swarmctl.migrate.journal import Journal, Record
-from swarmctl.migrate.plan import announce, make_plan, migrate_command
-from swarmctl.migrate.rehearsal import Rehearsal
-from swarmctl.migrate.status import host_status
-from swarmctl.migrate.tls_port import undo_advice
-from swarmctl.migrate.undo import undo as undo_migration
-from swarmctl.migrate.verify import DiffersError
+
+if TYPE_CHECKING:
+    from swarmctl.migrate.converter import Report
+    from swarmctl.migrate.host import Host
+    from swarmctl.migrate.journal import Record
+    from swarmctl.migrate.rehearsal import Rehearsal
+    from swarmctl.migrate.verify import DiffersError
 
 NOT_READY: Final = 2
 """Exit status when the migration check finds errors. Status 1 means that it could not run."""
@@ -118,6 +110,11 @@ def migrate(
 
     If it is interrupted, run it again. On the manager, that also shows which steps are left.
     """
+    from swarmctl.migrate import forward
+    from swarmctl.migrate.bridging import choice_of
+    from swarmctl.migrate.check import CheckFailedError
+    from swarmctl.migrate.verify import DiffersError
+
     if ctx.invoked_subcommand is not None:
         default = click.core.ParameterSource.DEFAULT
         if any(ctx.get_parameter_source(name) is not default for name in ctx.params):
@@ -181,6 +178,12 @@ def check(
     The exit status is 0 if it can, 2 if there are errors to resolve, and 1 if the check could not
     be made.
     """
+    from swarmctl.migrate import worker
+    from swarmctl.migrate.bridging import choice_of
+    from swarmctl.migrate.check import check_files, check_swarm, check_worker, require_active
+    from swarmctl.migrate.journal import Journal
+    from swarmctl.migrate.plan import announce, make_plan, migrate_command
+
     ask_key = _key_source(key_file)
     networks = choice_of(bridged, routed)
     if docker_dir is not None:
@@ -227,6 +230,9 @@ def status(
     Unlike 'check', this works on every node before the takeover, and after a migration.
     The exit status is 2 if there are errors to resolve.
     """
+    from swarmctl.migrate.bridging import choice_of
+    from swarmctl.migrate.status import host_status
+
     _require_root()
     networks = choice_of(bridged, routed)
     report = host_status(_rehearsal(daemon, engine), drain=drain, networks=networks)
@@ -250,6 +256,9 @@ def undo(daemon: str | None, /, yes: bool, force: bool, accept: bool, **flags: A
     It first lists the changes that will be lost. Docker must then be restarted (exit status 3), and
     a second run finishes.
     """
+    from swarmctl.migrate.tls_port import undo_advice
+    from swarmctl.migrate.undo import undo as undo_migration
+    from swarmctl.migrate.verify import DiffersError
 
     def confirm(losses: list[str]) -> None:
         if losses:
@@ -298,6 +307,9 @@ class _Progress:
 def _host(
     daemon: str | None, engine: str, key_file: BinaryIO | None, timeout: int
 ) -> Iterator[Host]:
+    from swarmctl.migrate.host import Host
+    from swarmctl.migrate.journal import Journal
+
     _require_root()
     configure(level="error")
     with connect(daemon) as client:
@@ -322,6 +334,8 @@ def _host(
 
 
 def _progress_of(record: Record) -> str:
+    from swarmctl.migrate import forward
+
     if record.undoing:
         return forward.UNDOING
     if record.finished:
@@ -343,6 +357,8 @@ def _require_root() -> None:
 
 
 def _rehearsal(daemon: str | None, engine: str) -> Rehearsal:
+    from swarmctl.migrate.rehearsal import Rehearsal
+
     try:
         with connect(daemon) as client:
             info = client.info()

@@ -1,4 +1,7 @@
-"""``swarm lab``: a cluster on one machine."""
+"""``swarm lab``: a cluster on one machine.
+
+The commands import what needs Linux when they run, because ``swarm --help`` loads this module.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +20,20 @@ from swarmctl.cli.parsing.groups import Group
 from swarmctl.cli.parsing.options import command_argument, flag, option
 from swarmctl.cli.printing.output import columns, print_list
 from swarmctl.cli.printing.progress import ProgressLine
-from swarmctl.lab import enter, podman, processes
-from swarmctl.lab.cluster import Lab
-from swarmctl.lab.engine import IMAGE, require_engine, start_engines
-from swarmctl.lab.faults import PacketLoss, Partition
 from swarmctl.lab.state import Nat
 
 if TYPE_CHECKING:
+    from swarmctl.lab.cluster import Lab
     from swarmctl.lab.demo import Demo
 
 _COLUMNS: Final = columns("name", "role", "address", "address6", "netns", "daemon", name="HOST")
 _host_argument = click.argument("host")
+
+
+def _open(name: str) -> Lab:
+    from swarmctl.lab.cluster import Lab
+
+    return Lab(name)
 
 
 @contextmanager
@@ -67,6 +73,10 @@ def lab(ctx: click.Context, name: str) -> None:
 @click.pass_obj
 def up(name: str, managers: int, workers: int, mtu: int, *, ipv6_only: bool, engines: bool) -> None:
     """Create the hosts m1, w1, ... and a cluster of them."""
+    from swarmctl.lab import podman
+    from swarmctl.lab.cluster import Lab
+    from swarmctl.lab.engine import IMAGE, require_engine, start_engines
+
     with ProgressLine() as progress, _interruptible():
         lab = Lab(name, progress=progress.step)
         if engines:
@@ -102,7 +112,7 @@ def down(name: str) -> None:
     """Remove the lab with all containers in it."""
     with ProgressLine() as progress:
         progress.step("Removing the lab")
-        existed = Lab(name).down()
+        existed = _open(name).down()
     if existed:
         click.echo("Removed the lab.")
     else:
@@ -115,7 +125,9 @@ def down(name: str) -> None:
 @click.pass_obj
 def exec_(name: str, host: str, argv: tuple[str, ...]) -> int:
     """Run a command on a host of the lab."""
-    state = Lab(name).state
+    from swarmctl.lab import enter, processes
+
+    state = _open(name).state
     state.require(host)
     environment = processes.environment(state, host)
     return enter.execute(str(state.netns(host)), str(state.uts(host)), list(argv), environment)
@@ -127,12 +139,14 @@ def exec_(name: str, host: str, argv: tuple[str, ...]) -> int:
 def status(name: str, form: str) -> None:
     """Show the hosts of the lab."""
     if form == "json":
-        click.echo(json.dumps(Lab(name).state.describe(), indent=2))
+        click.echo(json.dumps(_open(name).state.describe(), indent=2))
     else:
-        _print_status(Lab(name))
+        _print_status(_open(name))
 
 
 def _print_status(lab: Lab) -> None:
+    from swarmctl.lab import processes
+
     state = lab.state
     if not state.hosts:
         click.echo("There is no lab. Create one with 'swarm lab up'.")
@@ -151,7 +165,7 @@ def _print_status(lab: Lab) -> None:
 @click.pass_obj
 def logs(name: str, host: str, follow: bool) -> None:
     """Show the log of a host's daemon and manager."""
-    state = Lab(name).state
+    state = _open(name).state
     state.require(host)
     with state.log(host).open(errors="replace") as log:
         while True:
@@ -171,7 +185,7 @@ def logs(name: str, host: str, follow: bool) -> None:
 @click.pass_obj
 def kill(name: str, host: str, number: int, manager_only: bool) -> None:
     """Kill the daemon and the manager of a host. Its containers continue to run."""
-    pids = Lab(name).kill(host, number=number, manager_only=manager_only)
+    pids = _open(name).kill(host, number=number, manager_only=manager_only)
     click.echo(f"Sent signal {number} to {', '.join(map(str, pids))} on {host}.")
 
 
@@ -180,7 +194,7 @@ def kill(name: str, host: str, number: int, manager_only: bool) -> None:
 @click.pass_obj
 def start(name: str, host: str) -> None:
     """Start the daemon of a host again."""
-    Lab(name).start(host)
+    _open(name).start(host)
     click.echo(f"Started the daemon on {host}.")
 
 
@@ -189,7 +203,7 @@ def start(name: str, host: str) -> None:
 @click.pass_obj
 def pause(name: str, host: str) -> None:
     """Suspend the daemon and the manager of a host (SIGSTOP)."""
-    Lab(name).pause(host)
+    _open(name).pause(host)
 
 
 @lab.command()
@@ -197,7 +211,7 @@ def pause(name: str, host: str) -> None:
 @click.pass_obj
 def resume(name: str, host: str) -> None:
     """Resume the daemon and the manager of a host."""
-    Lab(name).resume(host)
+    _open(name).resume(host)
 
 
 @lab.command()
@@ -207,12 +221,14 @@ def resume(name: str, host: str) -> None:
 @click.pass_obj
 def partition(name: str, left: str, right: str, one_way: bool) -> None:
     """Disconnect two groups of hosts from each other."""
+    from swarmctl.lab.faults import Partition
+
     one = tuple(filter(None, left.split(",")))
     other = tuple(filter(None, right.split(",")))
     faults = [Partition(sources=one, targets=other)]
     if not one_way:
         faults.append(Partition(sources=other, targets=one))
-    Lab(name).set_faults(faults)
+    _open(name).set_faults(faults)
 
 
 @lab.command()
@@ -221,14 +237,16 @@ def partition(name: str, left: str, right: str, one_way: bool) -> None:
 @click.pass_obj
 def loss(name: str, host: str, percent: float) -> None:
     """Drop random packets from and to a host."""
-    Lab(name).set_faults([PacketLoss(host=host, percent=percent)])
+    from swarmctl.lab.faults import PacketLoss
+
+    _open(name).set_faults([PacketLoss(host=host, percent=percent)])
 
 
 @lab.command()
 @click.pass_obj
 def heal(name: str) -> None:
     """End all partitions and packet loss."""
-    Lab(name).set_faults([])
+    _open(name).set_faults([])
 
 
 @lab.command()
@@ -240,7 +258,7 @@ def nat(name: str, host: str, kind: str) -> None:
 
     A router takes over the host's address, and the host gets a private one.
     """
-    changed = Lab(name).set_nat(host, kind)
+    changed = _open(name).set_nat(host, kind)
     click.echo(f"{host} has {changed.local_address} on eth0; other hosts see {changed.address}.")
 
 
@@ -255,7 +273,7 @@ def nat(name: str, host: str, kind: str) -> None:
 @click.pass_obj
 def readdress(name: str, host: str, number: int | None) -> None:
     """Give a host a new address, as DHCP would."""
-    click.echo(f"{host} now has the address {Lab(name).readdress(host, number).address}.")
+    click.echo(f"{host} now has the address {_open(name).readdress(host, number).address}.")
 
 
 @lab.group(cls=Group)
@@ -268,7 +286,7 @@ def host() -> None:
 @click.pass_obj
 def add(name: str, host: str) -> None:
     """Add a host without a daemon."""
-    added = Lab(name).add_bare(host)
+    added = _open(name).add_bare(host)
     click.echo(f"{added.name}: {added.address} {added.address6}")
 
 
@@ -277,7 +295,7 @@ def add(name: str, host: str) -> None:
 @click.pass_obj
 def rm(name: str, host: str) -> None:
     """Remove a host without a daemon."""
-    Lab(name).remove_bare(host)
+    _open(name).remove_bare(host)
     click.echo(host)
 
 
