@@ -25,7 +25,7 @@ def serve() -> None:
     """Relay connections on the standard input and output, until the client is gone."""
     if os.isatty(0):
         raise InvalidArgumentError(
-            f"'swarm {SERVER_COMMAND}' is only for clients with {SWARM_HOST}=ssh://USER@HOST"
+            f"{SERVER_COMMAND} is only run by clients that have {SWARM_HOST}=ssh://USER@HOST"
         )
     if is_remote(None):  # The client means this host, not the one that the login's profile names.
         del os.environ[SWARM_HOST]
