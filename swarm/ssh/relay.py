@@ -215,6 +215,8 @@ def main() -> None:
     except OSError as error:
         _report({"error": f"cannot run ssh ({error.strerror}): install the OpenSSH client"})
     else:
+        signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+        os.setpgid(0, 0)  # Clean up even if the command's whole group is killed.
         relay.run()
 
 

@@ -13,7 +13,7 @@ from typing import BinaryIO, Final
 import click
 
 from swarm.ssh.session import session_of
-from swarmctl.cli.api import Api
+from swarmctl.cli.api import NODE_INFO, Api
 from swarmctl.cli.docker_command import docker_environment, find_docker
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.docker_snap import snap_problem
@@ -42,6 +42,7 @@ def stack(host: str | None, arguments: tuple[str, ...]) -> None:
         _check(host, arguments[1:])
     environment = docker_environment() | {"DOCKER_HOST": address}
     if session := session_of(host):
+        Api(host).get(NODE_INFO)  # The docker command could not say why the server refuses it.
         session.keep_across_exec()
     os.execve(docker, ["docker", "stack", *arguments], environment)  # noqa: S606
 
