@@ -22,6 +22,38 @@ class Pushed(NamedTuple):
     warnings: tuple[str, ...]
 
 
+class Push:
+    """A push that has begun; see :func:`push_image`. The manager reads one image at a time."""
+
+    def __init__(
+        self,
+        client: Client,
+        image: str,
+        *,
+        name: str = "",
+        platform: str = "",
+        project: str = "",
+        dry_run: bool = False,
+    ) -> None:
+        request = pb.PushImageRequest(
+            image=image, name=name, platform=platform, project=project, dry_run=dry_run
+        )
+        self._client = client
+        self._statuses = client.images.PushImage(request)
+
+    def wait(self, progress: PushProgress | None = None) -> Pushed:
+        status = pb.ImageProgress()
+        try:
+            for status in self._statuses:
+                if progress is not None and not status.reference:
+                    progress(status.step, status.done_bytes, status.total_bytes)
+        except grpc.RpcError as error:
+            raise translate_error(error, str(self._client.path)) from error
+        if not status.reference:
+            raise UnavailableError("the manager stopped during the push: push the image again")
+        return Pushed(status.reference, tuple(status.warnings))
+
+
 def push_image(
     client: Client,
     image: str,
@@ -39,24 +71,9 @@ def push_image(
     Raises:
         NotFoundError: the engine has no such image.
     """
-    request = pb.PushImageRequest(image=image, name=name, platform=platform, project=project)
-    return _push(client, request, progress)
+    return Push(client, image, name=name, platform=platform, project=project).wait(progress)
 
 
 def reference_of(client: Client, image: str, *, name: str = "", platform: str = "") -> str:
     """Return the reference that :func:`push_image` would, without storing anything."""
-    request = pb.PushImageRequest(image=image, name=name, platform=platform, dry_run=True)
-    return _push(client, request, None).reference
-
-
-def _push(client: Client, request: pb.PushImageRequest, progress: PushProgress | None) -> Pushed:
-    status = pb.ImageProgress()
-    try:
-        for status in client.images.PushImage(request):
-            if progress is not None and not status.reference:
-                progress(status.step, status.done_bytes, status.total_bytes)
-    except grpc.RpcError as error:
-        raise translate_error(error, str(client.path)) from error
-    if not status.reference:
-        raise UnavailableError("the manager stopped during the push: push the image again")
-    return Pushed(status.reference, tuple(status.warnings))
+    return Push(client, image, name=name, platform=platform, dry_run=True).wait().reference

@@ -119,6 +119,7 @@ class ClusterState:
     Attributes:
         id: the cluster's ID.
         node_id: the node on which the command runs.
+        engine_socket: the socket of that node's engine, if it has one.
         nodes: all nodes, by ID.
         services: all services, by name.
         counts: the numbers of tasks of the project's services, by name.
@@ -151,6 +152,7 @@ class ClusterState:
     containers: Sequence[Container] = ()
     inventories: Mapping[str, InventoryFacts] = field(default_factory=dict)
     unasked: frozenset[str] = frozenset()
+    engine_socket: str = ""
 
     def hostname(self, node_id: str) -> str:
         node = self.nodes.get(node_id)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import json
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support.docker.buildx import install_buildx
 from support.docker.docker_clients import docker_lab
+from support.lab import round_trips
 from support.lab.releases import stop
 from support.waiting import eventually
+
+from swarmctl.deploy.files import PROJECT_LABEL
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
 
@@ -183,6 +188,50 @@ def test_the_plan_knows_the_health_check_of_a_pushed_image(hosts, tmp_path):
     assert "gets traffic once its health check passes" in plan
     # For the push, the manager has run systemctl, which fails here and reports that if it can.
     assert hosts.docker("m1", "info", "--format={{.Swarm.Error}}") == ""
+
+
+def test_round_trips_do_not_grow_with_the_project(hosts, tmp_path):
+    """Over SSH, each call that waits for another one costs the network's delay."""
+    services = {}
+    for number in range(4):
+        (tmp_path / str(number)).mkdir()
+        (tmp_path / str(number) / "Dockerfile").write_text(f"FROM busybox\nENV NUMBER={number}\n")
+        services[f"s{number}"] = {
+            "build": str(number),
+            "command": "sleep 1000",
+            "init": True,
+            "restart": "always",
+            "volumes": [f"v{number}:/data"],
+            "depends_on": list(services),
+            "deploy": {"update_config": {"monitor": "1ms"}},
+        }
+    volumes = {f"v{number}": {} for number in range(4)}
+    project = {"name": "trips", "services": services, "volumes": volumes}
+    (tmp_path / "compose.yaml").write_text(json.dumps(project))
+    run(hosts, tmp_path, "swarm deploy")
+
+    def chain(command, variables=""):
+        program = f"{variables} {sys.executable} -P {round_trips.__file__}"
+        run(hosts, tmp_path, f"{program} {command} | tail -n1 >chain")
+        return json.loads((tmp_path / "chain").read_text())
+
+    expected = {
+        "deploy": 10,
+        "deploy --no-build": 8,
+        "compose ps": 1,
+        "compose logs": 2,
+        "compose exec -T s0 echo": 1,  # before the command's own stream
+    }
+    for command, count in expected.items():
+        calls = chain(command)
+        assert len(calls) == count, calls
+    # A slow build is followed by a new survey.
+    assert len(chain("deploy", "MAX_SURVEY_AGE=0")) == expected["deploy"] + 2
+    # Even without a change, a deployment cleans up after an interrupted one.
+    leftover = f"echo | swarm secret create --label {PROJECT_LABEL}=trips trips_old -"
+    run(hosts, tmp_path, f"{leftover} && swarm deploy --no-build")
+    assert "trips_old" not in hosts.docker("m1", "secret", "ls")
+    run(hosts, tmp_path, "swarm stack rm trips")
 
 
 def test_a_service_may_need_its_dependent_to_become_healthy(hosts, tmp_path):

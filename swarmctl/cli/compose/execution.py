@@ -8,9 +8,9 @@ import click
 
 from swarm.client import connect
 from swarm.errors import PreconditionError
-from swarmctl.cli.api import Api, path
+from swarmctl.cli.api import Api
 from swarmctl.cli.compose.group import project_option, selected_project, service_argument
-from swarmctl.cli.compose.project import project_services, select_services
+from swarmctl.cli.compose.project import project_overview, project_services, select_services
 from swarmctl.cli.compose.tasks import Replica, replicas_of
 from swarmctl.cli.containers.stream import exit_code_125
 from swarmctl.cli.parsing.options import command_argument, flag, option, repeatable
@@ -37,12 +37,9 @@ def exec_(
     **flags: Any,
 ) -> int:
     """Execute a command in a running task of a service, on any node."""
-    api = Api(ctx.obj)
-    services = select_services(
-        project_services(api, selected_project(ctx, project_name)), [service]
-    )
-    filters = {"service": [item["ID"] for item in services.values()]}
-    replicas = replicas_of(services, *api.get(path("tasks", filters=filters), "/nodes"))
+    all_services, tasks, nodes = project_overview(Api(ctx.obj), selected_project(ctx, project_name))
+    services = select_services(all_services, [service])
+    replicas = replicas_of(services, tasks, nodes)
     running = [item for item in replicas if item.state == "running" and index in {None, item.index}]
     if index and any(item.index == 0 for item in replicas):
         (found,) = services.values()

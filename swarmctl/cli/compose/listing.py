@@ -14,7 +14,7 @@ import click
 from swarm.contract import STACK_LABEL
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.compose.group import project_option, selected_project, services_argument
-from swarmctl.cli.compose.project import project_services, select_services
+from swarmctl.cli.compose.project import project_overview, select_services
 from swarmctl.cli.compose.tasks import CURRENT_STATES, Replica, replicas_of
 from swarmctl.cli.parsing.options import FORMAT_HELP, flag, option, parse_filters, repeatable
 from swarmctl.cli.printing.fitting import fit_terminal
@@ -115,9 +115,8 @@ def ps(
         wanted = set(_STATES.choices if show_all else CURRENT_STATES)
     api = Api(ctx.obj)
     project = selected_project(ctx, project_name)
-    selected = select_services(project_services(api, project), services)
-    in_project = {"label": [f"{STACK_LABEL}={project}"]}
-    tasks, nodes = api.get(path("tasks", filters=in_project, releasesOf=project), "/nodes")
+    all_services, tasks, nodes = project_overview(api, project, releasesOf=project)
+    selected = select_services(all_services, services)
     all_replicas = replicas_of(selected, tasks, nodes)
     replicas = [replica for replica in all_replicas if replica.state in wanted]
     rows = [_row(project, replica, no_trunc=no_trunc or quiet) for replica in replicas]

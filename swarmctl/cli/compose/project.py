@@ -18,7 +18,26 @@ if TYPE_CHECKING:
 
 def project_services(api: Api, project: str) -> dict[str, Json]:
     """Return the services of a project or any other stack by their short names, in that order."""
-    services = api.get(path("services", filters={"label": [f"{STACK_LABEL}={project}"]}))
+    return _by_short_name(api.get(path("services", filters=_within(project))), project)
+
+
+def project_overview(
+    api: Api, project: str, **task_query: object
+) -> tuple[dict[str, Json], list[Json], list[Json]]:
+    """Return :func:`project_services`, their tasks and all nodes, in one round trip."""
+    services, tasks, nodes = api.get(
+        path("services", filters=_within(project)),
+        path("tasks", filters=_within(project), **task_query),
+        "/nodes",
+    )
+    return _by_short_name(services, project), tasks, nodes
+
+
+def _within(project: str) -> Json:
+    return {"label": [f"{STACK_LABEL}={project}"]}
+
+
+def _by_short_name(services: list[Json], project: str) -> dict[str, Json]:
     by_name = by_project(services).get(project, {})
     return {name: by_name[name] for name in sorted(by_name)}
 

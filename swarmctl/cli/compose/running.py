@@ -116,6 +116,9 @@ class _Requester:
                 projects.RestartService(request)
         return True
 
+    def leaves_alone(self, _step: Step, /) -> bool:
+        return False
+
     def is_stored(self, step: Step, stored: ServiceSpec) -> bool:
         return to_json(stored) == to_json(step.service.spec)
 

@@ -15,7 +15,7 @@ from swarm.errors import PreconditionError, SwarmError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.lock import ProjectLock
 from swarmctl.cli.deploy.old_images import free_old_images
-from swarmctl.cli.deploy.release import read_content, recording
+from swarmctl.cli.deploy.release import recording
 from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.state import read_state
 from swarmctl.cli.deploy.submit import (
@@ -26,9 +26,9 @@ from swarmctl.cli.deploy.submit import (
 )
 from swarmctl.cli.deploy.validation import validate
 from swarmctl.cli.printing.output import print_error, print_warning
-from swarmctl.deploy.files import obsolete_files
+from swarmctl.deploy.files import new_files, obsolete_files
 from swarmctl.deploy.model import ClusterState, Stack
-from swarmctl.deploy.plan import describe, plan
+from swarmctl.deploy.plan import Action, describe, plan
 from swarmctl.deploy.releases import content_of, finished_services, is_release, unproven_services
 from swarmctl.text import printable
 
@@ -64,16 +64,27 @@ class Reporter:
 class Change:
     """The steps from a cluster's state to a stack.
 
-    What the managers would refuse is added to the stack's report.
+    What the managers would refuse is added to the stack's report. ``earlier`` is the content of
+    the last release or, for a rollback, of the one that it restores.
     """
 
-    def __init__(self, api: Api, client: Client, stack: Stack, cluster: ClusterState) -> None:
+    def __init__(
+        self, api: Api, client: Client, stack: Stack, cluster: ClusterState, earlier: ReleaseContent
+    ) -> None:
         self._api = api
         self._client = client
         self._stack = stack
         self._cluster = cluster
+        self._earlier = earlier
         self._read_state = partial(read_state, api, client, stack.name)
         self._steps = plan(stack, cluster)
+        self._is_idle = not (
+            any(step.action is not Action.KEEP for step in self._steps)
+            or (stack.prunes and stack.orphans(cluster))
+            or stack.networks.keys() - cluster.networks.keys()
+            or new_files(stack, cluster)
+        )
+        """Whether the plan changes nothing, so that the cluster needs no further survey."""
         validate(client, stack, cluster, self._steps)
 
     def print_plan(self) -> None:
@@ -88,7 +99,6 @@ class Change:
         *,
         prepare: Callable[[], None] = lambda: None,
         restores: int = 0,
-        restored: ReleaseContent | None = None,
     ) -> None:
         """Change the services, wait for them, and remove what they no longer need.
 
@@ -98,20 +108,18 @@ class Change:
             commit: returns the Git commit for the release's record.
             prepare: runs after the networks and files are created, and before the services are.
             restores: for a rollback, the number of the deployment whose specs it restores.
-            restored: those specs.
 
         Raises:
             SwarmError: a service has failed, or the time is up.
         """
         lock.check()
         unproven = unproven_services(self._cluster, lock.releases)
-        earlier = self._last_content(lock) if restored is None else restored
         with contextlib.ExitStack() as release:
-            if restores or is_release(self._stack, self._cluster, lock.releases, earlier):
+            if restores or is_release(self._stack, self._cluster, lock.releases, self._earlier):
                 request = BeginReleaseRequest(
                     commit=commit(),
                     restores=restores,
-                    content=content_of(self._stack, self._cluster, earlier),
+                    content=content_of(self._stack, self._cluster, self._earlier),
                     finished_services=finished_services(self._cluster),
                 )
                 release.push(partial(self._free_images, lock))  # once the outcome is recorded
@@ -119,18 +127,15 @@ class Change:
             create_prerequisites(self._api, self._stack, self._cluster)
             prepare()
             self._roll_out(lock, options, unproven)
-        self._clean_up(lock)
-
-    def _last_content(self, lock: ProjectLock) -> ReleaseContent:
-        if not lock.releases:
-            return ReleaseContent()
-        return read_content(self._client, lock.project, lock.releases[-1].number)
+        if not self._is_idle or obsolete_files(self._stack, self._cluster, lock.releases):
+            self._clean_up(lock)
 
     def _roll_out(self, lock: ProjectLock, options: RolloutOptions, unproven: set[str]) -> None:
         submitter = Submitter(
             api=self._api,
             client=self._client,
             stack=self._stack,
+            cluster=self._cluster if self._is_idle else self._read_state(),
             read_state=self._read_state,
             with_registry_auth=options.with_registry_auth,
             check_lock=lock.check,

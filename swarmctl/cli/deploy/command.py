@@ -75,7 +75,7 @@ def deploy(
             with lock_project(
                 client, project.name, "a deployment", options.timeout, dry_run=dry_run
             ) as lock:
-                deployment = Deployment(api, client, compose, project, prune=prune)
+                deployment = Deployment(api, client, compose, project, lock, prune=prune)
                 deployment.prepare_images(build=not no_build, pull=pull, dry_run=dry_run)
                 change = deployment.show_plan()
                 if dry_run:

@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
+from typing import Final
 
 import click
 
 from swarm.client import Client
 from swarm.settings.local_data import is_data
 from swarmctl.cli.api import Api
+from swarmctl.cli.at_once import AtOnce
 from swarmctl.cli.deploy.change import Change, Reporter
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.exposure import warn_of_exposure
 from swarmctl.cli.deploy.images import Images
-from swarmctl.cli.deploy.state import read_state, with_inventories
+from swarmctl.cli.deploy.lock import ProjectLock
+from swarmctl.cli.deploy.release import last_content
+from swarmctl.cli.deploy.state import question_about, read_state
 from swarmctl.cli.deploy.volumes import seed_volumes
 from swarmctl.deploy.image_volumes import deployed_volumes, with_volumes
 from swarmctl.deploy.model import ClusterState, Project
 from swarmctl.deploy.seeding import seeds
 from swarmctl.deploy.specs import mounts_of
 from swarmctl.deploy.translate import complete, translate
+
+MAX_SURVEY_AGE: Final = 1.0
+"""Seconds for which a survey of the cluster may decide a plan. A longer build needs a new one."""
 
 
 class Deployment:
@@ -30,7 +38,14 @@ class Deployment:
     """
 
     def __init__(
-        self, api: Api, client: Client, compose: Compose, project: Project, *, prune: bool
+        self,
+        api: Api,
+        client: Client,
+        compose: Compose,
+        project: Project,
+        lock: ProjectLock,
+        *,
+        prune: bool,
     ) -> None:
         self._api = api
         self._client = client
@@ -39,7 +54,12 @@ class Deployment:
         self._project = project
         self._reporter = Reporter("deployed")
         self.name = self._project.name
-        self._cluster = self._survey()
+        with AtOnce() as calls:
+            cluster = calls.add(self._survey)
+            earlier = calls.add(last_content, client, lock)
+        self._cluster = cluster.result()
+        self._earlier = earlier.result()
+        self._surveyed_at = time.monotonic()
         self._without_image_volumes = translate(self._project, self._cluster)
         self._translate(deployed_volumes(self._without_image_volumes, self._cluster))
 
@@ -56,7 +76,8 @@ class Deployment:
             images.build(self._compose)
         images.pin(self._compose)
         volumes = images.volumes(self._without_image_volumes, self._compose)
-        self._cluster = self._survey()  # it may have changed during a long build
+        if time.monotonic() - self._surveyed_at > MAX_SURVEY_AGE:
+            self._cluster = self._survey()
         self._translate(volumes)
         for service in self._stack.services.values():
             images.apply(service)
@@ -65,8 +86,8 @@ class Deployment:
 
     def show_plan(self) -> Change:
         """Print the plan, and return the change that carries it out."""
-        change = Change(self._api, self._client, self._stack, self._cluster)
-        engine = self._client.info().engine
+        change = Change(self._api, self._client, self._stack, self._cluster, self._earlier)
+        engine = self._cluster.engine_socket
         warn_of_exposure(self._project, self._stack, self._cluster, engine, self._api.host)
         self._reporter.print(self._stack)
         change.print_plan()
@@ -87,8 +108,7 @@ class Deployment:
             )
 
     def _survey(self) -> ClusterState:
-        cluster = read_state(self._api, self._client, self.name)
-        return with_inventories(cluster, self._client, self._project)
+        return read_state(self._api, self._client, self.name, question_about(self._project))
 
     def _translate(self, image_volumes: dict[str, set[str]]) -> None:
         project = with_volumes(self._project, image_volumes)

@@ -16,10 +16,11 @@ from swarm.errors import NotFoundError, SwarmError
 from swarm.images.inspection import inspect_image
 from swarm.images.reference import Reference, is_swarm_image, match, parse, repository_of
 from swarmctl.cli.api import Api
+from swarmctl.cli.at_once import AtOnce
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.old_images import free_replaced_images, tag_built_image
 from swarmctl.cli.printing.output import print_warning
-from swarmctl.cli.services.images import push_with_progress
+from swarmctl.cli.services.images import await_push
 from swarmctl.cli.services.registry import registry_auth
 from swarmctl.deploy import pull_policy
 from swarmctl.deploy.data import local_data
@@ -34,7 +35,7 @@ from swarmctl.deploy.model import (
 from swarmctl.deploy.placement import is_available
 from swarmctl.deploy.rebuilds import is_rebuild
 from swarmctl.deploy.specs import labels_of, may_run_on
-from swarmctl.images import reference_of
+from swarmctl.images import Push, reference_of
 
 
 class PinnedImage(NamedTuple):
@@ -46,6 +47,15 @@ class PinnedImage(NamedTuple):
     @property
     def is_in_registry(self) -> bool:
         return "@" in self.reference and not is_swarm_image(self.reference)
+
+
+@dataclass
+class _Push:
+    """A push, with the engine's description of the image. Its end sets ``reference``."""
+
+    begun: Push
+    local: Json
+    reference: str = ""
 
 
 @dataclass(kw_only=True)
@@ -63,12 +73,13 @@ class Images:
     dry_run: bool
     pull: bool
     _pinned: dict[str, PinnedImage] = field(default_factory=dict)
-    _pushed: dict[tuple[str, str], str] = field(default_factory=dict)  # by source and platform
+    _pushes: dict[tuple[str, str], _Push] = field(default_factory=dict)  # by source and platform
     _built: set[str] = field(default_factory=set)
     _inspected: dict[str, Json | None] = field(default_factory=dict)  # until a build or a pull
 
     def build(self, compose: Compose) -> None:
         """Build the images that do not come from a registry."""
+        self._inspect_ahead()
         needed = set(map(self.project.image_of, self._needed()))
         keys = []
         for key in self._buildable():
@@ -88,6 +99,7 @@ class Images:
             finally:
                 self._inspected.clear()
                 free_replaced_images(self.api, self.client, earlier)
+        self._inspect_ahead()
         for image in map(self.project.image_of, keys):
             if self._inspect(image) is None:
                 raise NotFoundError(
@@ -97,9 +109,18 @@ class Images:
 
     def pin(self, compose: Compose) -> None:
         """Push the images that only this node has, and look up the digests of the others."""
-        for key in self._needed():
-            if key not in self._pinned or self.project.image_of(key) in self._built:
-                self._pinned[key] = self._choose(key)
+        self._inspect_ahead()
+        keys = [
+            key
+            for key in self._needed()
+            if key not in self._pinned or self.project.image_of(key) in self._built
+        ]
+        for key in filter(self._comes_from_here, keys):
+            self._begin_push(key)
+        for key in keys:
+            self._pinned[key] = self._choose(key)
+        if not self.dry_run:
+            self._tag_built_images()
         for key, pinned in self._pinned.items():
             is_periodic = pull_policy.period_of(self.project.services[key]) is not None
             if is_periodic and pinned.is_in_registry and not self.dry_run and self._is_due(key):
@@ -200,24 +221,37 @@ class Images:
         print_warning(f"{problem}, so it is built")
         return None
 
+    def _builders(self, key: str) -> list[Json]:
+        """Return the services that can build a service's image."""
+        image = self.project.image_of(key)
+        builders = [other for other in self._buildable() if self.project.image_of(other) == image]
+        return [self.project.services[other] for other in builders]
+
+    def _comes_from_here(self, key: str) -> bool:
+        """Return whether a service gets this node's image, without a look at any registry."""
+        image = self.project.image_of(key)
+        if is_swarm_image(image):
+            return False
+        services = (self.project.services[key], *self._builders(key))
+        if image in self._built or any(map(pull_policy.never_pulls, services)):
+            return True
+        deployed = self._deployed(key)
+        return bool(deployed and is_swarm_image(deployed.reference) and not self._is_due(key))
+
     def _choose(self, key: str) -> PinnedImage:
         image = self.project.image_of(key)
         if is_swarm_image(image):
             return PinnedImage(image)
         services = self.project.services
-        builders = [
-            services[other] for other in self._buildable() if self.project.image_of(other) == image
-        ]
+        builders = self._builders(key)
         deployed = self._deployed(key)
-        if image in self._built or any(map(pull_policy.never_pulls, (services[key], *builders))):
+        if self._comes_from_here(key):
             pinned = self._push(key) or deployed
             if pinned is None:
                 raise NotFoundError(f"service {key}: this node lacks the image {image}: build it")
             return pinned
         is_local = deployed is not None and is_swarm_image(deployed.reference)
         if deployed and not self._is_due(key):
-            if is_local:
-                return self._push(key) or deployed
             may_be_rebuilt = bool(builders) and self._inspect(image) is not None
             if (deployed.is_in_registry or self._runs(key)) and not may_be_rebuilt:
                 return deployed
@@ -301,6 +335,17 @@ class Images:
         compose.pull(key)
         self._inspected.clear()
 
+    def _inspect_ahead(self) -> None:
+        """Describe the services' images all at once. An error waits until its image is needed."""
+        names = set()
+        for key in self._needed():
+            names.add(_name_in_engine(self.project.image_of(key)))
+            if deployed := self._deployed(key):
+                names.add(_name_in_engine(deployed.reference))
+        with AtOnce() as calls:
+            for name in names - self._inspected.keys():
+                calls.add(self._inspect, name)
+
     def _inspect(self, image: str) -> Json | None:
         if image not in self._inspected:
             try:
@@ -319,17 +364,25 @@ class Images:
                 return None
         return self._inspect(name)
 
-    def _push(self, key: str) -> PinnedImage | None:
-        """Push a service's image from this node's engine once. Return None if that lacks it."""
+    def _begin_push(self, key: str) -> _Push | None:
+        """Begin to push a service's image from this node's engine once, unless that lacks it."""
         image = self.project.image_of(key)
         platform = self.project.services[key].get("platform", "")
         local = self._inspect(image)
         if local is None:
             return None
         source = self._deployed_original(key, local, platform) or image
-        if (source, platform) not in self._pushed:
-            self._pushed[source, platform] = self._store(source, image, local["Id"], platform)
-        return PinnedImage(self._pushed[source, platform])
+        if (source, platform) not in self._pushes:
+            begun = Push(
+                self.client,
+                source,
+                name="" if source == image else repository_of(image),
+                platform=platform,
+                project=self.project.name,
+                dry_run=self.dry_run,
+            )
+            self._pushes[source, platform] = _Push(begun, local)
+        return self._pushes[source, platform]
 
     def _deployed_original(self, key: str, local: Json, platform: str) -> str | None:
         """Return the local tag of a service's deployed image, if ``local`` is a rebuild of it."""
@@ -340,17 +393,28 @@ class Images:
         original = self._inspect(reference.local_tag)
         return reference.local_tag if original and is_rebuild(local, original, platform) else None
 
-    def _store(self, source: str, image: str, image_id: str, platform: str) -> str:
-        """Push ``source``, which is either ``image`` or the tag of its deployed original."""
-        name = "" if source == image else repository_of(image)
-        if self.dry_run:
-            return reference_of(self.client, source, name=name, platform=platform)
-        reference = push_with_progress(
-            self.client, source, name=name, platform=platform, project=self.project.name
-        )
-        if source == image and image in map(self.project.image_of, self._buildable()):
-            tag_built_image(self.api, image, image_id, parse(reference))
-        return reference
+    def _push(self, key: str) -> PinnedImage | None:
+        """Push a service's image, and wait for that. Return None if this node's engine lacks it."""
+        push = self._begin_push(key)
+        if push is None:
+            return None
+        push.reference = push.reference or await_push(push.begun, quiet=self.dry_run)
+        return PinnedImage(push.reference)
+
+    def _tag_built_images(self) -> None:
+        buildable = set(map(self.project.image_of, self._buildable()))
+        taggings = []
+        with AtOnce() as calls:
+            for (source, _), push in self._pushes.items():
+                reference = parse(push.reference)
+                tags = push.local.get("RepoTags") or ()
+                if source in buildable and reference.local_tag not in tags:
+                    image_id = push.local["Id"]
+                    taggings.append(
+                        calls.add(tag_built_image, self.api, source, image_id, reference)
+                    )
+        for tagging in taggings:
+            tagging.result()
 
     def _volumes_of(self, service: StackService, compose: Compose) -> set[str]:
         name = self.project.image_of(service.key)
@@ -376,6 +440,11 @@ class Images:
                 " each new task: list it under volumes to keep its data"
             )
         return volumes.kept
+
+
+def _name_in_engine(image: str) -> str:
+    reference = match(image)
+    return reference.local_tag if reference else image
 
 
 def _has_source(build: Json) -> bool:

@@ -58,6 +58,13 @@ def read_content(client: Client, project: str, number: int) -> pb.ReleaseContent
     return content
 
 
+def last_content(client: Client, lock: ProjectLock) -> pb.ReleaseContent:
+    """Return the content of a project's last release, which is empty if there is none."""
+    if not lock.releases:
+        return pb.ReleaseContent()
+    return read_content(client, lock.project, lock.releases[-1].number)
+
+
 @contextlib.contextmanager
 def recording(client: Client, lock: ProjectLock, request: pb.BeginReleaseRequest) -> Iterator[None]:
     """Record the changes in the block as a release, and how the block ends as its outcome."""

@@ -13,12 +13,13 @@ from swarm.api.overswarm.v1.images_pb2 import ListImagesRequest
 from swarm.client import Client
 from swarm.errors import PreconditionError, SwarmError
 from swarm.images.reference import is_swarm_image
+from swarm.reports.facts import InventoryQuestion
 from swarm.reports.releases import RELEASES_WITH_IMAGES, default_target, is_good, origin_of
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.change import Change, Reporter, RolloutOptions
 from swarmctl.cli.deploy.lock import ProjectLock
 from swarmctl.cli.deploy.release import read_content
-from swarmctl.cli.deploy.state import ask_nodes, read_state
+from swarmctl.cli.deploy.state import read_state
 from swarmctl.cli.printing.output import print_error
 from swarmctl.deploy.data import named_volumes
 from swarmctl.deploy.model import ClusterState, Stack
@@ -46,25 +47,22 @@ class Rollback:
             latest = read_content(client, project, releases[-1].number)
             self._content = with_dependencies(self._content, latest)
         volumes = named_volumes(*(service.spec for service in self._content.services))
-        cluster = ask_nodes(read_state(api, client, project), client, tuple(sorted(volumes)), ())
+        question = InventoryQuestion(volumes=tuple(sorted(volumes)), ports=()) if volumes else None
+        cluster = read_state(api, client, project, question)
         stack = restore(project, target, self._content, releases, cluster)
         if not is_good(target):
             stack.report.warn(f"release {target.number} has never been seen to work")
         _check_images(client, stack, cluster)
         reporter = Reporter(f"rolled back to release {target.number}")
         reporter.print(stack)
-        self._change = Change(api, client, stack, cluster)
+        self._change = Change(api, client, stack, cluster, self._content)
         reporter.print(stack)
         click.echo(f"Rollback of {project} to release {target.number}:")
         self._change.print_plan()
 
     def carry_out(self, lock: ProjectLock, options: RolloutOptions) -> None:
         self._change.carry_out(
-            lock,
-            options,
-            lambda: self._target.commit,
-            restores=origin_of(self._target),
-            restored=self._content,
+            lock, options, lambda: self._target.commit, restores=origin_of(self._target)
         )
 
 

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import math
 import time
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 import click
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
-from swarm.docker.convert import from_json
+from swarm.docker.convert import Json, from_json
 from swarm.errors import DeadlineError, PreconditionError, StaleError, SwarmError, UnavailableError
 from swarm.process.daemon_socket import DaemonUnreachableError
 from swarmctl.cli.api import Api, path
+from swarmctl.cli.at_once import AtOnce
 from swarmctl.cli.deploy.failure import describe_task, describe_unreachable
 from swarmctl.cli.deploy.order import Order
-from swarmctl.cli.deploy.watch import Watch
+from swarmctl.cli.deploy.watch import Reading, Watch, read_service
 from swarmctl.cli.services.wait import POLL_INTERVAL
 from swarmctl.deploy.model import ClusterState
 from swarmctl.deploy.plan import Action, Step
@@ -42,6 +44,9 @@ class StepSubmitter(Protocol):
 
     def submit(self, step: Step) -> bool:
         """Send a step's request. Return False if an earlier run must end first."""
+
+    def leaves_alone(self, step: Step, /) -> bool:
+        """Return whether a step's service exists, and :meth:`submit` sends nothing for it."""
 
     def is_stored(self, step: Step, stored: ServiceSpec) -> bool:
         """Return whether a service's stored spec is the one that its step wants."""
@@ -75,7 +80,12 @@ class Rollout:
         interval = POLL_INTERVAL
         while True:
             shown = dict(self._shown)
-            unfinished = [step for step in self.steps if not self._advance(step)]
+            readings = self._read_ahead()
+            unfinished = [
+                step
+                for step in self.steps
+                if not self._advance(step, readings.get(step.service.name))
+            ]
             if not unfinished:
                 return
             self._order.update(time.monotonic())
@@ -90,25 +100,41 @@ class Rollout:
             interval = POLL_INTERVAL if has_progressed else min(interval * 1.5, MAX_POLL_INTERVAL)
             time.sleep(interval)
 
-    def _advance(self, step: Step) -> bool:
+    def _read_ahead(self) -> dict[str, Future[Reading]]:
+        """Read, all at once, the services that are submitted or need not be."""
+        ids = {name: watch.service_id for name, watch in self._order.watches.items()}
+        for step in self.steps:
+            name = step.service.name
+            if name not in ids and self.submitter.leaves_alone(step):
+                ids[name] = self.submitter.cluster.services[name].id
+        with AtOnce() as calls:
+            return {name: calls.add(read_service, self.api, ids[name]) for name in ids}
+
+    def _advance(self, step: Step, reading: Future[Reading] | None) -> bool:
         """Submit a service if its turn has come, check on it, and return whether it is done."""
         name = step.service.name
         try:
             if name not in self._order.watches and self._order.is_due(name):
-                self._start(step)
-            return name in self._order.watches and self._poll(name)
+                if reading is None:
+                    self._submit(step)
+                else:
+                    self._watch(step, reading.result().service)
+            return name in self._order.watches and self._poll(name, reading)
         except TRANSIENT as error:
             self._show(name, f"retrying: {error}")
             return False
         except SwarmError as error:
             raise self._failure(name, str(error)) from error
 
-    def _start(self, step: Step) -> None:
+    def _submit(self, step: Step) -> None:
         name = step.service.name
-        if not self.submitter.submit(step):
+        if self.submitter.submit(step):
+            self._watch(step, self.api.get(path("services", name)))
+        else:
             self._show(name, f"waiting for its earlier run; 'swarm service rm {name}' stops it")
-            return
-        stored = self.api.get(path("services", name))
+
+    def _watch(self, step: Step, stored: Json) -> None:
+        name = step.service.name
         is_stored = self.submitter.is_stored(step, from_json(ServiceSpec, stored["Spec"]))
         may_repeat = step.starts_tasks and not self.keeps_specs
         is_ahead = may_repeat and not self._order.has_dependencies(name)
@@ -117,11 +143,12 @@ class Rollout:
         if not is_stored:
             raise PreconditionError("the service was rolled back or changed during the deployment")
 
-    def _poll(self, name: str) -> bool:
+    def _poll(self, name: str, reading: Future[Reading] | None) -> bool:
         watch = self._order.watches[name]
         watch.is_excused = self._order.excuses_crashes(name, time.monotonic())
         watch.has_dependencies = self._order.has_dependencies(name)
-        watch.poll(self.api)
+        latest = reading.result() if reading else read_service(self.api, watch.service_id)
+        watch.act_on(latest, self.api)
         self._show(name, watch.text)
         return watch.is_done
 

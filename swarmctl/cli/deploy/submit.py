@@ -104,6 +104,7 @@ class Submitter:
     Each release therefore has a request ID, by which managers recognise a repetition.
 
     Attributes:
+        cluster: the state since the prerequisites have existed.
         check_lock: raises SwarmError unless the deployment may still change the project.
         unproven: the services whose present spec has not worked, and is no target for a rollback.
     """
@@ -111,13 +112,13 @@ class Submitter:
     api: Api
     client: Client
     stack: Stack
+    cluster: ClusterState
     read_state: Callable[[], ClusterState]
     with_registry_auth: bool
     check_lock: Callable[[], None] = lambda: None
     unproven: Collection[str] = ()
 
     def __post_init__(self) -> None:
-        self.cluster = self.read_state()
         self._versions: dict[str, tuple[str, int] | None] = {}
         """The version of each service's spec before the first attempt to change it."""
         self._releases: dict[str, list[ReleaseSlotRequest]] = {}
@@ -138,6 +139,11 @@ class Submitter:
             self.check_lock()
             self.client.projects.StartService(StartServiceRequest(service_id=deployed.id))
         return True
+
+    def leaves_alone(self, step: Step) -> bool:
+        """Return whether a step's service exists, and :meth:`submit` sends nothing for it."""
+        deployed = self.cluster.services.get(step.service.name)
+        return deployed is not None and not deployed.stopped and not self._is_needed(step)
 
     def _change(self, step: Step) -> bool:
         service = step.service
@@ -165,9 +171,9 @@ class Submitter:
         if self._has_limited_rollbacks:
             return
         request = SupersedeRollbackTargetsRequest()
-        for name in sorted(self.stack.services.keys() - self._changed - set(self.unproven)):
-            service = self._find(name)
-            if service is not None and service.HasField("previous_spec"):
+        others = self.stack.services.keys() - self._changed - set(self.unproven)
+        for service in self._find_all(others):
+            if service.HasField("previous_spec"):
                 request.versions[service.id] = service.meta.version.index
         try:
             if request.versions:
@@ -230,9 +236,14 @@ class Submitter:
         return True
 
     def _find(self, name: str) -> Service | None:
-        request = ListServicesRequest(filters=ListServicesRequest.Filters(names=[name]))
+        return next(iter(self._find_all({name})), None)
+
+    def _find_all(self, names: Collection[str]) -> list[Service]:
+        if not names:
+            return []
+        request = ListServicesRequest(filters=ListServicesRequest.Filters(names=sorted(names)))
         services = self.client.control.ListServices(request).services
-        return next((item for item in services if item.spec.annotations.name == name), None)
+        return [item for item in services if item.spec.annotations.name in names]
 
     def _send(self, step: Step, deployed: Service | None) -> None:
         """Create a step's service, or update it from its present version ``deployed``."""

@@ -6,7 +6,7 @@ import copy
 import math
 from collections.abc import Collection
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarm.contract import SCHEDULE_LABEL
 from swarm.docker.convert import Json
@@ -46,6 +46,21 @@ Nodes wait a little longer than this for a port to open, and then take the task 
 """
 
 
+class Reading(NamedTuple):
+    """The scheduler's report on a service, and the service as it was stored right afterwards."""
+
+    report: RolloutReport
+    service: Json
+
+
+def read_service(api: Api, service_id: str) -> Reading:
+    """Raises PreconditionError if the service does not exist."""
+    try:
+        return Reading(read_rollout(api, service_id), api.get(path("services", service_id)))
+    except NotFoundError:
+        raise PreconditionError("the service was removed") from None
+
+
 class Watch:
     """Follows the scheduler's reports on one service during a deployment.
 
@@ -56,6 +71,7 @@ class Watch:
             fails for good, the service is started once more when they are.
 
     Attributes:
+        service_id: the service's ID.
         is_excused: whether crashes are tolerated for now. The caller sets it.
         has_dependencies: whether its dependencies are ready. The caller sets it.
         text: the service's progress.
@@ -83,7 +99,7 @@ class Watch:
         self.is_ready = False
         self.is_done = False
         self.suspect: TaskReport | None = None
-        self._service_id: str = submitted["ID"]
+        self.service_id: str = submitted["ID"]
         self._spec = submitted["Spec"]
         self._seen: set[str] | None = None
         """The IDs of the known failed tasks. Those in the first report do not count."""
@@ -102,20 +118,16 @@ class Watch:
                 if task.status.state is not TaskState.REJECTED:
                     del failures[task.id]
 
-    def poll(self, api: Api) -> None:
-        """Read the service's state, and resume or restart it if due. Raises as :meth:`observe`."""
-        try:
-            report = read_rollout(api, self._service_id)
-            service = api.get(path("services", self._service_id))
-            spec = service["Spec"]
-            if spec != self._spec:  # The change may be newer than the report.
-                report = read_rollout(api, self._service_id)
-        except NotFoundError:
-            raise PreconditionError("the service was removed") from None
+    def act_on(self, reading: Reading, api: Api) -> None:
+        """Take in a reading, and resume or restart the service if due. Raises as ``observe``."""
+        report, service = reading
+        spec = service["Spec"]
+        if spec != self._spec:  # The change may be newer than the report.
+            report = read_service(api, self.service_id).report
         self.observe(report, spec)
         if self.has_recovered or (self._second_start and self.has_dependencies):
             version = service["Version"]["Index"]
-            target = path("services", self._service_id, "update", version=version, policyChecked=1)
+            target = path("services", self.service_id, "update", version=version, policyChecked=1)
             api.call("POST", target, self._second_start or spec)
 
     def observe(self, report: RolloutReport, spec: Json) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -20,6 +19,7 @@ from swarmctl.cli.printing.progress import ProgressLine
 
 if TYPE_CHECKING:
     from swarm.client import Client
+    from swarmctl.images import Push
 
 LOG_SECONDS: Final = 5.0
 """Interval between the progress lines of one step, if standard error is not a terminal."""
@@ -48,27 +48,18 @@ def push(client: Client, source: str, name: str, platform: str, quiet: bool) -> 
 
     Prints a reference that any service can use as its image.
     """
-    click.echo(push_with_progress(client, source, name=name, platform=platform, quiet=quiet))
+    from swarmctl.images import Push  # loads gRPC
+
+    click.echo(await_push(Push(client, source, name=name, platform=platform), quiet=quiet))
 
 
-def push_with_progress(
-    client: Client,
-    source: str,
-    *,
-    name: str = "",
-    platform: str = "",
-    project: str = "",
-    quiet: bool = False,
-) -> str:
-    """Push an image and return its reference. Progress and warnings go to standard error."""
-    from swarmctl.images import push_image  # loads gRPC
-
-    send = partial(push_image, client, source, name=name, platform=platform, project=project)
+def await_push(begun: Push, *, quiet: bool = False) -> str:
+    """Wait for a push and return its reference. Progress and warnings go to standard error."""
     if quiet:
-        pushed = send()
+        pushed = begun.wait()
     else:
         with _TransferLine() as line:
-            pushed = send(progress=line.show)
+            pushed = begun.wait(line.show)
     for warning in pushed.warnings:
         print_warning(warning)
     return pushed.reference

@@ -75,6 +75,7 @@ class Site:
             api=self.api,
             client=self.client,
             stack=stack,
+            cluster=self.state(),
             read_state=self.state,
             with_registry_auth=False,
         )
@@ -96,10 +97,10 @@ class Site:
             api=api,
             client=client,
             stack=stack,
-            read_state=self.state,
+            cluster=self.state(),
+            read_state=partial(through, self.state),
             with_registry_auth=False,
         )
-        submitter.read_state = partial(through, self.state)
         Rollout(api=api, submitter=submitter, steps=steps).run(60)
 
 

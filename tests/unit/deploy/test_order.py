@@ -63,7 +63,6 @@ class Site:
     def __init__(self, world):
         self.world = world
         self.agents = world.agents = Programs(world)
-        self.cluster = SimpleNamespace(hostname=str)
         self._services, self._specs = {}, {}
 
     def add(self, name, program=None, after=(), start_period=0, **settings):
@@ -77,7 +76,7 @@ class Site:
 
     def deploy(self, timeout=600):
         view = self.world.store.view
-        cluster = ClusterState(
+        self.cluster = cluster = ClusterState(
             id="cluster",
             node_id="n1",
             nodes={},
@@ -101,14 +100,15 @@ class Site:
 
     def submit(self, step):
         spec = self._specs[step.service.name]
-        if step.action is Action.KEEP:
-            return True
         if step.service.name in self.world.store.view.services:
             self.world.update(step.service.name, lambda _: spec)
         else:
             self.world.create(spec)
         self.world.run(0.001)
         return True
+
+    def leaves_alone(self, step):
+        return step.action is Action.KEEP
 
     def is_stored(self, step, stored):
         return True
