@@ -35,11 +35,13 @@ from swarm.api.overswarm.v1.rollouts_pb2_grpc import RolloutsStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub, SchedulerStub
 from swarm.api.overswarm.v1.slots_pb2_grpc import SlotsStub
 from swarm.contract import EXIT_CODE_KEY
+from swarm.identity.origin import User
 from swarm.model import Cluster, ClusterSpec, Network, Node, Service, Task
 from swarm.net import grpc_options
 from swarm.net.grpc_errors import explain
 from swarm.process.daemon_socket import DaemonUnreachableError as DaemonUnreachableError  # noqa: PLC0414
 from swarm.process.daemon_socket import socket_path, why_unreachable
+from swarm.process.user import user_name
 
 CALL_TIMEOUT: Final = 30.0
 """Default timeout of unary calls, in seconds."""
@@ -55,6 +57,9 @@ class CommandNotStartedError(errors.SwarmError):
 
 class Client:
     """A client for the daemon's local API: gRPC stubs, and helpers for the cluster's objects."""
+
+    user = ""
+    """The name under which the audit log records the calls. :func:`connect` sets it."""
 
     def __init__(
         self,
@@ -140,11 +145,14 @@ def connect(host: str | None = None) -> Iterator[Client]:
         SwarmError: the daemon refused a call.
     """
     path = socket_path(host)
+    user = User(user_name(host))
     options = grpc_options.client()
     with ExitStack() as stack:
         channel = stack.enter_context(grpc.insecure_channel(f"unix:{path}", options=options))
+        client = Client(grpc.intercept_channel(channel, _NameUser(user), _UnaryCalls(path)), path)
+        client.user = user.name
         try:
-            yield Client(grpc.intercept_channel(channel, _UnaryCalls(path)), path)
+            yield client
         except KeyboardInterrupt:
             # Close the channel in a thread, because that blocks forever if the start of a stream
             # was interrupted.
@@ -152,6 +160,25 @@ def connect(host: str | None = None) -> Iterator[Client]:
             raise
         except grpc.RpcError as error:  # Errors of streaming calls are not translated yet.
             raise translate_error(error, path) from error
+
+
+class _NameUser(
+    grpc.UnaryUnaryClientInterceptor,
+    grpc.UnaryStreamClientInterceptor,
+    grpc.StreamStreamClientInterceptor,
+):
+    """Adds the user's name to the metadata of every call."""
+
+    def __init__(self, user: User) -> None:
+        self._entry = user.to_metadata()
+
+    def _intercept(
+        self, continuation: Callable[[Any, Any], Any], client_call_details: Any, request: Any
+    ) -> Any:
+        metadata = (*(client_call_details.metadata or ()), self._entry)
+        return continuation(client_call_details._replace(metadata=metadata), request)
+
+    intercept_unary_unary = intercept_unary_stream = intercept_stream_stream = _intercept
 
 
 class _UnaryCalls(grpc.UnaryUnaryClientInterceptor):

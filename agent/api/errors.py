@@ -1,4 +1,4 @@
-"""Maps exceptions in RPC handlers to gRPC statuses."""
+"""Wraps RPC handlers, mainly to map their exceptions to gRPC statuses."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import structlog
 from agent.runtime.spec import CommandError
 from swarm.contract import EXIT_CODE_KEY
 from swarm.errors import InvariantError, SwarmError, first_error
+from swarm.identity.origin import CURRENT_CLIENT, User
 from swarm.process.stream_garbage import stream_ended
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
@@ -26,6 +27,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):
 
     If a container's command cannot be executed, the trailing metadata has the exit code a shell
     would return (126 or 127). Streams that end are counted towards the next garbage collection.
+    The caller's user is noted for the calls that the handler makes to the manager.
     """
 
     async def intercept_service(
@@ -46,6 +48,7 @@ _KINDS = ("unary_unary", "unary_stream", "stream_stream")
 def _with_errors(handler: Handler, method: str, *, is_stream: bool) -> Handler:
     @functools.wraps(handler)
     async def wrapped(request: Any, context: Context) -> Any:
+        CURRENT_CLIENT.set(User.from_metadata(dict(context.invocation_metadata() or ())))
         try:
             return await handler(request, context)
         except (SwarmError, BaseExceptionGroup, OSError) as failure:

@@ -36,6 +36,7 @@ from swarm.api.overswarm.v1 import (
 from swarm.contract import FROM_MANAGER_KEY, MANAGER_SOCKET, UNSEEN_LABEL
 from swarm.docker.jobs import job_size
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
+from swarm.identity.origin import client_metadata
 from swarm.model import JobStatus, NodeAvailability, Service, Task
 from swarm.net import grpc_options
 from swarm.net.grpc_errors import is_connection_failure
@@ -133,7 +134,9 @@ class ManagerClient:
             cluster_id=cluster.id, cluster_version=cluster.meta.version, spec=spec
         )
         async with self._channel() as channel:
-            await control_pb2_grpc.ControlStub(channel).UpdateCluster(request, timeout=LIST_TIMEOUT)
+            await control_pb2_grpc.ControlStub(channel).UpdateCluster(
+                request, timeout=LIST_TIMEOUT, metadata=client_metadata()
+            )
 
     async def set_availability(self, node_id: str, availability: NodeAvailability) -> None:
         async with self._channel() as channel:
@@ -145,13 +148,13 @@ class ManagerClient:
                 node_id=node_id, node_version=answer.node.meta.version, spec=answer.node.spec
             )
             request.spec.availability = types_pb2.NodeAvailability.ValueType(availability)
-            await stub.UpdateNode(request, timeout=LIST_TIMEOUT)
+            await stub.UpdateNode(request, timeout=LIST_TIMEOUT, metadata=client_metadata())
 
     async def export_state(self) -> bytes:
         """Return the state of the cluster for a backup."""
         async with self._channel() as channel:
             answer = await backup_pb2_grpc.BackupsStub(channel).ExportState(
-                backup_pb2.ExportStateRequest(), timeout=EXPORT_TIMEOUT
+                backup_pb2.ExportStateRequest(), timeout=EXPORT_TIMEOUT, metadata=client_metadata()
             )
         return bytes(answer.SerializeToString())
 
@@ -257,7 +260,7 @@ class ManagerClient:
         """Remove this manager from the Raft group; a leader transfers its leadership first."""
         async with self._channel() as channel:
             await membership_pb2_grpc.RaftMembershipStub(channel).Leave(
-                membership_pb2.LeaveRequest(), timeout=timeout
+                membership_pb2.LeaveRequest(), timeout=timeout, metadata=client_metadata()
             )
 
     @contextlib.asynccontextmanager

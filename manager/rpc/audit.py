@@ -14,7 +14,7 @@ import structlog
 from manager.rpc.access import Caller
 from manager.store import Transaction, View
 from swarm.identity.certs import Role
-from swarm.identity.origin import Origin
+from swarm.identity.origin import Origin, User
 
 MAX_CHANGES: Final = 10
 """Maximum number of objects listed in one audit line.
@@ -46,6 +46,8 @@ def record(caller: Caller, changes: Sequence[str], view: View) -> None:
     may_vouch = identity is not None and identity.role is Role.MANAGER
     if may_vouch and (remote := Origin.from_metadata(caller.metadata)):
         fields = remote._asdict() | {"via": direct.name}
+    elif may_vouch and (user := User.from_metadata(caller.metadata)):
+        fields["user"] = user.name
     log.info("audit", changes=changes, call=caller.call, **fields)
 
 

@@ -8,4 +8,5 @@ The modules are independent of each other.
 - ``footprint`` reduces memory use.
 - ``stream_garbage`` frees the memory of streams that have ended.
 - ``daemon_socket`` locates the local daemon's socket.
+- ``user`` names the person who runs a command.
 """

@@ -83,6 +83,14 @@ class Api:
         headers = {"Connection": "close"}
         return _content(self._send("GET", target, None, None, headers, protocol="1.1"))
 
+    def user_header(self) -> tuple[str, str]:
+        """Return the HTTP header that names the user for the audit log."""
+        # Commands that only read start faster without these.
+        from swarm.identity.origin import User
+        from swarm.process.user import user_name
+
+        return User(user_name(self.host)).to_metadata()
+
     def _send(
         self,
         method: str,
@@ -96,6 +104,8 @@ class Api:
         """Send a request, and return the response, which the caller must close."""
         data = b"" if body is None else json.dumps(body).encode()
         fields = {"Host": "swarm", "User-Agent": USER_AGENT, "Content-Length": len(data)}
+        if method != "GET":
+            fields.update([self.user_header()])
         fields.update(headers or {})
         lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
         head = f"{method} {target} HTTP/{protocol}\r\n{lines}\r\n"

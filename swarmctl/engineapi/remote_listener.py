@@ -26,7 +26,7 @@ from swarm.api.docker.swarmkit import objects_pb2
 from swarm.docker.tls_files import authorities
 from swarm.docker.tls_port import TlsPort
 from swarm.identity.certs import CertificateError, Credentials, Identity, Role, identity_of
-from swarm.identity.origin import OPERATOR_ROLE, Origin
+from swarm.identity.origin import CURRENT_CLIENT, OPERATOR_ROLE, Origin
 from swarm.net.limiter import PatientLimiter
 from swarm.net.listener import CloseReason, ListenerLimits, TlsListener
 from swarm.net.relay import CLOSE_TIMEOUT, RelayConnection, TlsConnection, relay
@@ -37,7 +37,6 @@ from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.transport.connection import HEAD_SECONDS, Connections
 from swarmctl.engineapi.transport.exchange import Exchange, format_refusal
 from swarmctl.engineapi.transport.streams import Stream
-from swarmctl.engineapi.upstream.daemon import REMOTE_CLIENT
 
 LEAVE_SECONDS: Final = 10.0
 """How long a client that has made this node leave its swarm stays connected for the response."""
@@ -329,7 +328,7 @@ def _attribute_change(origin: Origin, exchange: Exchange) -> None:
     """Name the client of a request in this node's log, and in calls to the managers."""
     head = exchange.head
     if head.method not in {"GET", "HEAD"}:
-        REMOTE_CLIENT.set(origin)
+        CURRENT_CLIENT.set(origin)
         label = f"{origin.name} at {origin.address}"
         log.info("remote.request", client=label, request=f"{head.method} {head.path}")
 

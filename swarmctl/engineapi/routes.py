@@ -11,6 +11,7 @@ import structlog
 from swarm.contract import USER_AGENT
 from swarm.docker.activation import users_command
 from swarm.errors import SwarmError
+from swarm.identity.origin import CURRENT_CLIENT, USER_KEY, Origin, User
 from swarmctl.engineapi.errors import RefusedError, refusal
 from swarmctl.engineapi.execs import ExecStreams
 from swarmctl.engineapi.handlers import (
@@ -133,6 +134,12 @@ async def _page_not_found(_: Call) -> Response:
     raise RefusedError(404, "page not found")
 
 
+def _attribute_to_user(exchange: Exchange) -> None:
+    """Name a request's user in calls to the managers, unless a certificate names its client."""
+    if not isinstance(CURRENT_CLIENT.get(), Origin):
+        CURRENT_CLIENT.set(User.from_metadata({USER_KEY: exchange.head.header(USER_KEY)}))
+
+
 class Dispatcher:
     """Passes each request to its handler or the engine, and converts exceptions to responses."""
 
@@ -153,6 +160,7 @@ class Dispatcher:
                 if head.method in {"GET", "HEAD"}:
                     await exchange.client.closed.run_until_set(self._route(exchange))
                 else:
+                    _attribute_to_user(exchange)
                     await self._route(exchange)  # A change is never left half done.
         except ConnectionError:
             raise

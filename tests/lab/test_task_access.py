@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import random
 import select
@@ -174,6 +175,30 @@ def test_tasks_are_named_by_slot_and_commands_are_audited(swarm: Swarm) -> None:
         return "".join(swarm.lab.state.log(host).read_text() for host in ("m1", "m2"))
 
     assert "hush" not in eventually(logs, lambda text: "end of exec sh in task shop_db.2." in text)
+
+
+@pytest.mark.parametrize("host", ["m1", "m2"])
+@pytest.mark.parametrize(
+    ("command", "call"),
+    [
+        ("service exec shop_db.1 hostname", "Run"),
+        ("network create by_$SUDO_USER", "CreateNetwork"),
+        ("secret create by_$SUDO_USER /proc/version", "CreateSecret"),
+        ("backup --passphrase-file /proc/version $FILE", "ExportState"),
+    ],
+)
+def test_the_audit_log_names_the_user(swarm, host, command, call, tmp_path):
+    user = f"{host}_{call}"
+    variables = (f"SUDO_USER={user}", f"FILE={tmp_path}/backup")
+    done = swarm.lab.run(host, "env", *variables, "sh", "-c", f"swarm {command}")
+    assert done.returncode == 0, done.stderr
+
+    def calls() -> set[tuple[str, str]]:
+        logs = "".join(swarm.lab.state.log(name).read_text() for name in ("m1", "m2"))
+        lines = [json.loads(line) for line in logs.splitlines() if '"event": "audit"' in line]
+        return {(line["call"], line["name"]) for line in lines if line.get("user") == user}
+
+    eventually(calls, {(call, host)})
 
 
 @pytest.mark.parametrize("task", TASKS)

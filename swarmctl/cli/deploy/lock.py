@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import getpass
 import os
 import socket
 import time
@@ -39,7 +38,7 @@ class ProjectLock:
         self.releases: Sequence[pb.Release] = ()
         self.why_unrecorded = ""
         self._client = client
-        self._holder = f"{action} by {user_name()} on {socket.gethostname()} (PID {os.getpid()})"
+        self._holder = f"{action} by {client.user} on {socket.gethostname()} (PID {os.getpid()})"
         self._renewed_at = 0.0  # on the wall clock, which goes on while this host is suspended
 
     def acquire(self, timeout: float) -> None:
@@ -126,11 +125,3 @@ def old_manager_advice(error: UnimplementedError) -> str:
     """Say why the managers keep no releases. Only one that knows of releases names the others."""
     cause = str(error) if str(error).startswith("manager ") else "a manager is too old"
     return f"{cause}: upgrade all managers to this release"
-
-
-def user_name() -> str:
-    """Return the name of the person who runs this command, also under sudo."""
-    try:
-        return (os.getuid() == 0 and os.environ.get("SUDO_USER")) or getpass.getuser()
-    except (KeyError, OSError):  # The user has no entry in the password database.
-        return f"user {os.getuid()}"

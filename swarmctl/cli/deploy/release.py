@@ -20,7 +20,7 @@ from swarm.errors import (
     SwarmError,
     UnimplementedError,
 )
-from swarmctl.cli.deploy.lock import ProjectLock, old_manager_advice, user_name
+from swarmctl.cli.deploy.lock import ProjectLock, old_manager_advice
 from swarmctl.cli.deploy.rollout import TRANSIENT
 from swarmctl.cli.printing.output import print_warning
 
@@ -70,7 +70,7 @@ def recording(client: Client, lock: ProjectLock, request: pb.BeginReleaseRequest
     """Record the changes in the block as a release, and how the block ends as its outcome."""
     request.project = lock.project
     request.token = lock.token
-    request.user = user_name()
+    request.user = client.user
     reason = lock.why_unrecorded
     if not reason:
         try:

@@ -18,6 +18,7 @@ from swarmctl.cli.docker_command import docker_environment, find_docker
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.docker_snap import snap_problem
 
+_HEADERS: Final = "DOCKER_CUSTOM_HEADERS"
 _NOT_IN_DRY_RUN: Final = re.compile(r"(-d|--detach|--with-registry-auth)(=.*)?")
 _FILE_OPTION: Final = re.compile(r"^(-c=?|--compose-file=)")
 
@@ -35,12 +36,15 @@ def stack(host: str | None, arguments: tuple[str, ...]) -> None:
     deploy' otherwise. A deployment first prints what 'swarm policy check' finds in its files.
     """
     docker = find_docker()
-    address = Api(host).address
+    api = Api(host)
+    address = api.address
     if snap := snap_problem(address):
         print_warning(str(snap))
     if arguments[:1] in {("deploy",), ("up",)} and {"-h", "--help"}.isdisjoint(arguments):
         _check(host, arguments[1:])
     environment = docker_environment() | {"DOCKER_HOST": address}
+    headers = (environment.get(_HEADERS), "=".join(api.user_header()))
+    environment[_HEADERS] = ",".join(filter(None, headers))
     if session := session_of(host):
         Api(host).get(NODE_INFO)  # The docker command could not say why the server refuses it.
         session.keep_across_exec()

@@ -12,7 +12,6 @@ import copy
 import functools
 import os
 from collections.abc import AsyncGenerator, Collection, Sequence
-from contextvars import ContextVar
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -33,7 +32,7 @@ from swarm.api.overswarm.v1.rollouts_pb2_grpc import RolloutsStub
 from swarm.api.overswarm.v1.scheduler_pb2_grpc import ClientCertificatesStub
 from swarm.contract import DAEMON_READ_SOCKET, MANAGER_READ_SOCKET, MANAGER_ROLE_FILE, OPTIONAL_KEY
 from swarm.identity.ids import ID_LENGTH
-from swarm.identity.origin import Origin
+from swarm.identity.origin import client_metadata
 from swarm.net import grpc_options
 from swarm.net.direct_reads import MANAGER_READS, ReadClient
 from swarm.net.grpc_errors import explain
@@ -45,9 +44,6 @@ from swarmctl.engineapi.upstream.stub_channel import stub_channel
 CALL_TIMEOUT: Final = 30.0
 JOIN_TIMEOUT: Final = 600.0
 """Timeout in seconds for calls that start or stop a manager."""
-
-REMOTE_CLIENT: Final[ContextVar[Origin | None]] = ContextVar("remote_client", default=None)
-"""The client of the TLS port for which the current task makes changes."""
 
 _DIRECT_METHODS: Final = {f"/docker.swarmkit.v1.Control/{name}": name for name in MANAGER_READS}
 
@@ -205,9 +201,7 @@ class Daemon:
 
     async def _call_grpc(self, path: str, request: bytes, seconds: float) -> bytes:
         method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(path)
-        metadata = self._metadata
-        if origin := REMOTE_CLIENT.get():
-            metadata += (origin.to_metadata(),)
+        metadata = self._metadata + client_metadata()
         return await method(request, timeout=seconds, metadata=metadata)
 
     async def _stream(

@@ -14,7 +14,7 @@ from manager.rpc.audit import MAX_CHANGES, record
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
 from swarm.identity.certs import Identity, PeerIdentity, Role
-from swarm.identity.origin import Origin
+from swarm.identity.origin import MAX_FIELD, USER_KEY, Origin, User
 
 
 @pytest.fixture
@@ -83,3 +83,31 @@ def test_only_a_manager_may_name_another_client(lines, role, name):
     view = SimpleNamespace(nodes={}, clusters=SimpleNamespace(all=tuple))
     record(Caller.of(peer, [origin.to_metadata()]), [], view)
     assert [line["name"] for line in audited(lines)] == [name]
+
+
+def audit_line(lines, role, *metadata):
+    identity = Identity(node_id="a", cluster_id="c", role=role)
+    view = SimpleNamespace(nodes={}, clusters=SimpleNamespace(all=tuple))
+    record(Caller.of(PeerIdentity(address="192.0.2.1:1", identity=identity), metadata), [], view)
+    return audited(lines)[-1]
+
+
+@pytest.mark.parametrize("role", Role)
+def test_only_a_manager_may_name_a_user(lines, role):
+    name = "deploy (jörg, $(id)\n@2001:db8::1)"
+    anonymous = audit_line(lines, role)
+    added = {"user": name} if role is Role.MANAGER else {}
+    assert "user" not in anonymous
+    assert audit_line(lines, role, User(name).to_metadata()) == anonymous | added
+
+
+def test_a_client_of_the_tls_port_has_no_user(lines):
+    origin = Origin("ci", "", "operator", "192.0.2.9:9")
+    line = audit_line(lines, Role.MANAGER, origin.to_metadata(), User("ann").to_metadata())
+    assert "user" not in line
+
+
+def test_a_long_name_is_truncated(lines):
+    name = "a" * 2 * MAX_FIELD
+    assert User(name).to_metadata() == (USER_KEY, name[:MAX_FIELD])
+    assert audit_line(lines, Role.MANAGER, (USER_KEY, name))["user"] == name[:MAX_FIELD]

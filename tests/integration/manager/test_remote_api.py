@@ -324,8 +324,9 @@ class TestWithTheOperatorsFiles:
         for name, context in {"laptop": laptop, "CN=client": ca.client(ca.issue())}.items():
             await swarm.network("blue")
             with capture_logs() as lines:
-                await ask(port, context, "DELETE /networks/blue HTTP/1.1")
+                await ask(port, context, "DELETE /networks/blue HTTP/1.1\r\nOverswarm-User: ann")
             (line,) = [line for line in lines if line["event"] == "audit"]
+            assert "user" not in line
             assert (line["name"], line["address"].partition(":")[0]) == (name, "127.0.0.1")
             assert "via" in line
 
