@@ -178,7 +178,8 @@ class _NameUser(
         metadata = (*(client_call_details.metadata or ()), self._entry)
         return continuation(client_call_details._replace(metadata=metadata), request)
 
-    intercept_unary_unary = intercept_unary_stream = intercept_stream_stream = _intercept
+    intercept_unary_unary = intercept_unary_stream = _intercept
+    intercept_stream_stream = _intercept  # type: ignore[assignment]  # an argument's name differs
 
 
 class _UnaryCalls(grpc.UnaryUnaryClientInterceptor):

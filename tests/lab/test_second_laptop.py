@@ -11,7 +11,7 @@ import pytest
 from support.docker.buildx import install_buildx
 from support.docker.image_stores import docker, engine_with
 from support.docker.mixed import engine_lab
-from support.lab.releases import PROJECT
+from support.lab.releases import PROJECT, V0_12, Release
 
 from swarmctl.lab.image import IMAGE
 
@@ -52,7 +52,7 @@ def with_old_compose(directory: Path) -> str:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("store", ["containerd", "overlay2"])
-def test_only_changed_files_restart_a_built_service(store, tmp_path):
+def test_only_changed_files_restart_a_built_service(store, tmp_path, monkeypatch):
     first = checkout(tmp_path / "shop", owner=0, time=1_600_000_000)
     second = checkout(tmp_path / "else where/copy", owner=1000, time=1_700_000_000)
     configs = {first: install_buildx(tmp_path / "new"), second: with_old_compose(tmp_path / "old")}
@@ -63,9 +63,12 @@ def test_only_changed_files_restart_a_built_service(store, tmp_path):
         assert done.returncode == 0, done.stderr
         return done.stdout
 
+    def running():
+        return swarm(first, "service", "ps", "-q", "--filter=desired-state=running", "shop_web")
+
     def deploy(directory):
         swarm(directory, "deploy")
-        return swarm(directory, "service", "ps", "-q", "--filter=desired-state=running", "shop_web")
+        return running()
 
     def labels():
         return json.loads(docker(lab, "m1", "image", "inspect", "shop-web"))[0]["Config"]["Labels"]
@@ -74,7 +77,11 @@ def test_only_changed_files_restart_a_built_service(store, tmp_path):
         lab.build(["m1"])
         with engine_with(lab, "m1", store):
             lab.form(["m1"])
-            task = deploy(first)
+            monkeypatch.setenv("DOCKER_CONFIG", configs[first])
+            release = Release.extract(V0_12, tmp_path / "release")
+            release.swarm(lab, "m1", "deploy", "--file", str(first / "compose.yaml"))
+            task = running()
+            assert deploy(first) == task
             first_labels = labels()
             plan = swarm(first, "deploy", "--dry-run")
             assert swarm(second, "deploy", "--dry-run") == plan
