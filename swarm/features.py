@@ -62,6 +62,8 @@ class Feature(StrEnum):
     """Support, as a manager, for keeping the releases of projects."""
     LIFECYCLE = "lifecycle"
     """Support for removing a project's volumes and, as a manager, for stopped services."""
+    FILE_ARCHIVES = "file-archives"
+    """Support for mounting the secrets of :mod:`swarm.docker.file_archive`."""
 
 
 SUPPORTED: Final = ",".join(sorted(set(Feature) - {Feature.STOP_LEASE}))

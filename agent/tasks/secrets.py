@@ -19,6 +19,7 @@ from typing import Final
 
 from agent.engines.userns import IdMap
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.docker.file_archive import Kind, is_archive, unpack
 from swarm.docker.file_targets import file_path
 from swarm.docker.template import TemplateError
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError, UnimplementedError
@@ -73,14 +74,16 @@ class TaskFiles:
             if data is None:
                 raise PreconditionError(f"{kind} {name} is not available on this node")
             path = self._directory / str(number)
+            owner = (
+                users.on_host(_parse_owner(target.uid)),
+                groups.on_host(_parse_owner(target.gid)),
+            )
+            shutil.rmtree(path, ignore_errors=True)
             path.unlink(missing_ok=True)
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(data)
-                uid = users.on_host(_parse_owner(target.uid))
-                gid = groups.on_host(_parse_owner(target.gid))
-                os.fchown(descriptor, uid, gid)
-                os.fchmod(descriptor, target.mode & 0o777)
+            if kind == "secret" and is_archive(target):
+                _unpack(name, data, path, owner)
+            else:
+                _write_file(path, data, owner, target.mode & 0o777)
             host_paths[file_path(kind, target.name)] = path
         return host_paths
 
@@ -126,6 +129,33 @@ def _remove(run_dir: Path, is_unused: Callable[[str], bool]) -> None:
             for directory in parent.iterdir():
                 if is_unused(directory.name):
                     shutil.rmtree(directory, ignore_errors=True)
+
+
+def _write_file(path: Path, data: bytes, owner: tuple[int, int], mode: int) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    with os.fdopen(descriptor, "wb") as file:
+        file.write(data)
+        os.fchown(descriptor, *owner)
+        os.fchmod(descriptor, mode)
+
+
+def _unpack(name: str, archive: bytes, root: Path, owner: tuple[int, int]) -> None:
+    """Create the file or directory that the secret ``name`` holds."""
+    try:
+        for entry in unpack(archive):
+            path = root / entry.name
+            if entry.kind is Kind.LINK:
+                path.symlink_to(os.fsdecode(entry.data))
+            elif entry.kind is Kind.DIRECTORY:
+                path.mkdir()
+                path.chmod(0o755)
+            else:
+                _write_file(path, entry.data, owner, 0o755 if entry.kind is Kind.PROGRAM else 0o644)
+            os.chown(path, *owner, follow_symlinks=False)
+    except InvalidArgumentError as error:
+        raise InvalidArgumentError(f"secret {name}: {error}") from error
+    except OSError as error:
+        raise HostError(f"cannot unpack the secret {name}: {error.strerror}") from error
 
 
 def _references(

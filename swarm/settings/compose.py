@@ -30,6 +30,9 @@ PINNED_NODE: Final = "overswarm.pinned-node"
 It is empty if all constraints are the user's own.
 """
 
+DIRECTORY: Final = "overswarm.directory"
+"""Label of a service or config that holds the directory of its project on the server."""
+
 _HOST_NAME: Final = re.compile(r"\w[\w.-]{0,252}", re.ASCII)
 
 

@@ -378,6 +378,9 @@ LABELS: Final = (
     _internal(
         compose.CONTAINER_NAME, "the name of the service's containers under Compose", Place.SERVICE
     ),
+    _internal(
+        compose.DIRECTORY, "the project's directory on the server", Place.SERVICE, Place.FILE
+    ),
     _internal(compose.FIRST_NODE, "the constraint for this node is temporary", Place.SERVICE),
     _internal(
         compose.PINNED_NODE, "`swarm deploy` has added the constraint for this node", Place.SERVICE

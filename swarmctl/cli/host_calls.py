@@ -11,9 +11,11 @@ from swarm.release import version
 from swarm.ssh.address import is_remote
 
 CALLS: Final = {
+    "create_directories": "swarmctl.cli.deploy.mount_files:create",
     "doctor": "swarmctl.diagnose.host_report:report",
     "exposure": "swarmctl.cli.deploy.host_exposure:judge_ports",
     "reach": "swarmctl.cli.host_calls:reach",
+    "survey_paths": "swarmctl.cli.deploy.mount_files:survey",
 }
 """The functions by their names, which other releases use too.
 

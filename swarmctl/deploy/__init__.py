@@ -9,6 +9,8 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``keys``: which Compose keys take effect, are ignored, or are refused.
 - ``container``, ``lifecycle``, ``resources``, ``mounts``, ``networks``, ``ports``, ``files``,
   ``health``: the parts of a service's spec.
+- ``relative_paths``: what bind mounts mean if the project's files are not the server's. It uses
+  ``trees``, ``carried_files`` and ``server_directory``.
 - ``pull_policy``: whether an image comes from its registry, or from this node.
 - ``rebuilds``: whether a built image is the deployed one in all but its digest.
 - ``image_volumes``: adds the volumes that only an image declares.

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.docker.defaults import with_defaults
+from swarm.docker.file_archive import is_archive
 from swarm.docker.jobs import job_size
 from swarm.images.reference import CONSTRAINT_PREFIX
 from swarm.settings import compose, labels
@@ -21,7 +22,9 @@ _LABEL: Final = "label "
 FOR_NEW_TASKS: Final = frozenset({_LABEL + compose.HEALTH, _LABEL + compose.CONTAINER_NAME})
 """The settings that neither replace tasks nor reach the running ones."""
 
-_DERIVED_LABELS: Final = frozenset({compose.MAY_FINISH, compose.FIRST_NODE, compose.PINNED_NODE})
+_DERIVED_LABELS: Final = frozenset(
+    {compose.MAY_FINISH, compose.FIRST_NODE, compose.PINNED_NODE, compose.DIRECTORY}
+)
 """Labels that follow from the state of the cluster, and are no reason for an update."""
 
 _WITHOUT_RESTART: Final = frozenset({"replicas", "update_config", "rollback_config"})
@@ -109,6 +112,11 @@ def _settings(spec: ServiceSpec, cluster: ClusterState) -> dict[str, list[Any]]:
         settings["placement"].append(node_id)
     for entry in spec.task.container.env:
         settings[f"variable {entry.partition('=')[0]}"] = [entry]
+    secrets = spec.task.container.secrets
+    for index, secret in reversed(list(enumerate(secrets))):
+        if is_archive(secret.file):
+            settings[f"files at {secret.file.name}"] = [secret.secret_name]
+            del secrets[index]
     for message in (spec, spec.task, spec.task.container):
         for field, value in message.ListFields():
             if field.name not in _NOT_SETTINGS:

@@ -302,6 +302,7 @@ def _check_replacement(spec: ServiceSpec, deployed: ServiceSpec, report: Report)
     for label in sorted(set(labels_of(deployed)) - set(labels_of(spec))):
         if label.startswith("overswarm.") and label not in {
             compose.CONTAINER_NAME,
+            compose.DIRECTORY,
             compose.FIRST_NODE,
             compose.MAY_FINISH,
         }:

@@ -75,7 +75,7 @@ def describe_health(service: StackService, cluster: ClusterState, *, image_has_c
     older = {
         node.id
         for node in cluster.nodes.values()
-        if _lacks(node, Feature.COMPOSE) and may_run_on(spec, node)
+        if lacks(node, Feature.COMPOSE) and may_run_on(spec, node)
     }
     if service.data_nodes:
         older &= service.data_nodes
@@ -89,11 +89,11 @@ def describe_health(service: StackService, cluster: ClusterState, *, image_has_c
 
 def _describe_fallback(cluster: ClusterState) -> str:
     note = "until a task is healthy, other containers reach the starting ones"
-    if older := {node.id for node in cluster.nodes.values() if _lacks(node, Feature.FALLBACK)}:
+    if older := {node.id for node in cluster.nodes.values() if lacks(node, Feature.FALLBACK)}:
         note += f", but not on or from {cluster.hostnames(older)} (Docker or an older release)"
     return note
 
 
-def _lacks(node: Node, feature: Feature) -> bool:
+def lacks(node: Node, feature: Feature) -> bool:
     engine = node.description.engine if node.description else None
     return engine is not None and feature not in engine.labels.get(FEATURES_LABEL, "").split(",")

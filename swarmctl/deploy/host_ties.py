@@ -21,11 +21,16 @@ _ON_THIS_HOST: Final = re.compile(r"(\w+://)?(localhost|127\.[\d.]+|\[::1\])(:\d
 
 
 def project_path(project: Project, spec: ServiceSpec) -> str:
-    """Return a path in the project's directory that a service mounts, if there is one."""
-    paths = host_paths(spec)
-    return next(
-        (path for path in paths if PurePosixPath(path).is_relative_to(project.directory)), ""
-    )
+    """Return a path in the project's directory that a service mounts, if there is one.
+
+    Paths that travel with the release are relative, and a project that has no others may have no
+    directory on the server.
+    """
+    for path in host_paths(spec):
+        is_below = project.directory and PurePosixPath(path).is_relative_to(project.directory)
+        if is_below or path.split("/")[0] == ".":
+            return path
+    return ""
 
 
 def host_need(project: Project, service: StackService) -> str:
@@ -75,13 +80,13 @@ def has_traefik_labels(service: Json) -> bool:
 
 def host_paths(spec: ServiceSpec, *, only_writable: bool = False) -> list[str]:
     """Return the host paths that a service mounts, directly or as the device of a volume."""
-    paths = []
-    for mount in mounts_of(spec):
-        if only_writable and mount.read_only:
-            continue
-        options = mount.volume_options.driver_config.options
-        if mount.type == specs_pb2.MOUNT_TYPE_BIND:
-            paths.append(mount.source)
-        elif "bind" in options.get("o", "") and "device" in options:
-            paths.append(options["device"])
-    return paths
+    mounts = [mount for mount in mounts_of(spec) if not (only_writable and mount.read_only)]
+    return list(filter(None, map(host_path, mounts)))
+
+
+def host_path(mount: specs_pb2.Mount) -> str:
+    """Return the host path behind a mount, or an empty string."""
+    if mount.type == specs_pb2.MOUNT_TYPE_BIND:
+        return mount.source
+    options = mount.volume_options.driver_config.options
+    return options.get("device", "") if "bind" in options.get("o", "") else ""

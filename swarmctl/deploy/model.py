@@ -44,7 +44,8 @@ class Project:
 
     Attributes:
         config: the output of ``docker compose config``, with ``$$`` turned back into ``$``.
-        directory: the absolute path of the project's directory.
+        directory: the absolute path of the project's directory. It is empty if that is needed on
+            the server, and the project has none there.
         contents: the content of each secret and config that is not external, by its key.
             Seccomp profiles have the kind ``seccomp``, and their path as the name.
         modes: the permissions of those that come from files.

@@ -17,6 +17,7 @@ from swarmctl.deploy.files import used_files
 from swarmctl.deploy.model import ClusterState, Report, Stack, StackService
 from swarmctl.deploy.releases import finished_services
 from swarmctl.deploy.rollback_data import keep_secrets, keep_with_data
+from swarmctl.deploy.server_directory import follow_directory
 from swarmctl.deploy.specs import copy_of, runs_once
 
 
@@ -53,6 +54,7 @@ def restore(
         key = entry.key or name.removeprefix(f"{project}_")
         service = StackService(key, copy_of(entry.spec), {})
         report = Report().about(f"service {key}")
+        follow_directory(project, service, cluster)
         keep_with_data(service, cluster, report)
         keep_secrets(service, cluster, releases)
         deployed = cluster.services.get(name)

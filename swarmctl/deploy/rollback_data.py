@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.api.docker.swarmkit.specs_pb2 import SecretReference, ServiceSpec
 from swarm.api.overswarm.v1.releases_pb2 import Release
 from swarm.contract import STICKY_LABEL
+from swarm.docker.file_archive import is_archive
 from swarm.settings.compose import FIRST_NODE, PINNED_NODE
 from swarm.settings.label_values import is_on
 from swarmctl.deploy.changes import changed_settings
@@ -81,7 +82,7 @@ def keep_secrets(service: StackService, cluster: ClusterState, releases: Sequenc
     deployed = cluster.services.get(service.name)
     in_use = {file for other in cluster.services.values() for file in used_files(other.spec)}
     mounted = _secrets_by_target(deployed.spec) if deployed else {}
-    for secret in service.spec.task.container.secrets:
+    for secret in _own_secrets(service.spec):
         name = mounted.get(secret.file.name, secret.secret_name)
         name = latest_version(name, releases, in_use)
         if FileName("secret", name) not in in_use:
@@ -93,7 +94,7 @@ def keep_secrets(service: StackService, cluster: ClusterState, releases: Sequenc
     if deployed and has_failed and not changed_settings(service.spec, deployed.spec, cluster):
         failing = copy_of(service.spec)
         working = _secrets_by_target(deployed.previous_spec)
-        for secret in service.spec.task.container.secrets:
+        for secret in _own_secrets(service.spec):
             name = working.get(secret.file.name, secret.secret_name)
             if FileName("secret", name) in cluster.files:
                 secret.secret_name = name
@@ -105,8 +106,13 @@ def keep_secrets(service: StackService, cluster: ClusterState, releases: Sequenc
     service.notes.append(f"keeps the current contents of {kept}")
 
 
+def _own_secrets(spec: ServiceSpec) -> list[SecretReference]:
+    """Return a service's secrets, without the files that travel with its releases."""
+    return [secret for secret in spec.task.container.secrets if not is_archive(secret.file)]
+
+
 def _secrets_by_target(spec: ServiceSpec) -> dict[str, str]:
-    return {secret.file.name: secret.secret_name for secret in spec.task.container.secrets}
+    return {secret.file.name: secret.secret_name for secret in _own_secrets(spec)}
 
 
 def _changed_secrets(spec: ServiceSpec, other: ServiceSpec) -> str:

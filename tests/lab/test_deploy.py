@@ -105,6 +105,18 @@ services:
   front: {<<: *busybox, healthcheck: {test: wget -qO- http://filter/hosts, interval: 1s}}
   filter: {<<: *busybox, depends_on: [front]}
 """
+TRAVELLING = """
+name: travel
+services:
+  web:
+    image: busybox
+    pull_policy: never
+    user: "1000"
+    command: sleep 1000
+    stop_signal: KILL
+    volumes: ["./conf:/conf:ro", "./empty:/empty:ro", "./data:/data"]
+    deploy: {update_config: {monitor: 100ms}}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -238,6 +250,22 @@ def test_a_service_may_need_its_dependent_to_become_healthy(hosts, tmp_path):
     (tmp_path / "compose.yaml").write_text(CIRCLE)
     run(hosts, tmp_path, "swarm deploy -p circle --timeout 2m")
     hosts.docker("m1", "service", "rm", "circle_front", "circle_filter")
+
+
+def test_read_only_files_travel_with_their_release(hosts, tmp_path):
+    (tmp_path / "compose.yaml").write_text(TRAVELLING)
+    run(hosts, tmp_path, "mkdir conf; touch empty; echo 'echo one' >conf/run; chmod 700 conf/run")
+    said = run(hosts, tmp_path, "ln -s run conf/link; swarm deploy --server-directory server")
+    assert "./conf travels with the release" in said
+    check = "swarm compose exec web sh -c 'test -f /empty && /conf/link'"
+    assert run(hosts, tmp_path, check) == "one"
+    run(hosts, tmp_path, "echo 'echo two' >conf/run; swarm deploy")
+    assert run(hosts, tmp_path, check) == "two"
+    run(hosts, tmp_path, "swarm compose rollback")
+    assert run(hosts, tmp_path, check) == "one"
+    run(hosts, tmp_path, "swarm compose down")
+    assert f"./data is {tmp_path}/server/data" in run(hosts, tmp_path, "swarm deploy --dry-run")
+    assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.release

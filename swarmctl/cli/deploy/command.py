@@ -16,6 +16,11 @@ shared_options: Callable[[Any], Any] = add_options(
         flag("--with-registry-auth", "Send registry credentials to the nodes"),
         flag("--rollback-on-failure", "Return to the last good release if the deployment fails"),
         flag("--no-build", "Build nothing: use this node's images, or those in their registries"),
+        option(
+            "--server-directory",
+            "The project's directory on the server, for relative bind mounts; it is remembered",
+            metavar="DIRECTORY",
+        ),
         flag("--dry-run", "Print the plan, and change nothing in the swarm"),
     ]
 )
@@ -44,6 +49,7 @@ def deploy(
     with_registry_auth: bool,
     timeout: int,
     timeout_option: str = "--timeout",
+    server_directory: str = "",
     **selection: Any,
 ) -> None:
     """Build and deploy a Compose project, without a registry.
@@ -75,14 +81,22 @@ def deploy(
             with lock_project(
                 client, project.name, "a deployment", options.timeout, dry_run=dry_run
             ) as lock:
-                deployment = Deployment(api, client, compose, project, lock, prune=prune)
+                deployment = Deployment(
+                    api,
+                    client,
+                    compose,
+                    project,
+                    lock,
+                    prune=prune,
+                    server_directory=server_directory,
+                )
                 deployment.prepare_images(build=not no_build, pull=pull, dry_run=dry_run)
                 change = deployment.show_plan()
                 if dry_run:
                     return
                 with undoing_failure(api, client, lock, options, rolls_back=rollback_on_failure):
                     commit = partial(git_commit, project.directory)
-                    change.carry_out(lock, options, commit, prepare=deployment.seed_volumes)
+                    change.carry_out(lock, options, commit, prepare=deployment.prepare_data)
             deployment.advise()
             click.echo(f"{project.name} is deployed.")
     except BrokenPipeError as error:  # other commands exit with status 0 in this case

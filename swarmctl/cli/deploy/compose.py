@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -11,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -78,6 +80,30 @@ class Compose:
     def config(self) -> Json:
         """Return the project as Compose prints it, without reading its secrets and configs."""
         return self._config(self._selection.arguments(), self._stdin)
+
+    def config_through(self, root: str, home: str) -> Json:
+        """Return the project as Compose prints it if it gets there through symbolic links.
+
+        ``root`` leads to ``/``, and ``home`` to the home directory. The result has the services of
+        all profiles, unless an inactive one is invalid.
+        """
+
+        def linked(path: str) -> str:
+            return root + path if path.startswith("/") else path
+
+        current = Selection(project_directory=".").directory()
+        environment = self._environment | {"PWD": linked(current), "HOME": home}
+        if files := environment.get("COMPOSE_FILE"):
+            environment["COMPOSE_FILE"] = os.pathsep.join(map(linked, files.split(os.pathsep)))
+        selection = replace(
+            self._selection,
+            files=list(map(linked, self._selection.files)),
+            project_directory=linked(self._selection.project_directory or ""),
+        )
+        with contextlib.suppress(InvalidArgumentError):
+            arguments = replace(selection, profiles=["*"]).arguments()
+            return self._config(arguments, self._stdin, environment, is_quiet=True)
+        return self._config(selection.arguments(), self._stdin, environment)
 
     def build(self, keys: Sequence[str], *, pull: bool) -> None:
         """Build the images of some services, with Compose's output on stderr."""
@@ -155,9 +181,15 @@ class Compose:
         return resolved
 
     def _config(
-        self, arguments: Sequence[str], stdin: bytes, environment: Mapping[str, str] | None = None
+        self,
+        arguments: Sequence[str],
+        stdin: bytes,
+        environment: Mapping[str, str] | None = None,
+        *,
+        is_quiet: bool = False,
     ) -> Json:
-        output = self._output([*arguments, "config", "--format=json"], stdin, environment)
+        words = [*arguments, "config", "--format=json"]
+        output = self._output(words, stdin, environment, is_quiet=is_quiet)
         if not output.lstrip().startswith(b"{"):
             # Compatibility with Compose 2.25.0: it prints JSON only without interpolation.
             self._prints_yaml = True
@@ -174,13 +206,19 @@ class Compose:
         return config
 
     def _output(
-        self, words: Sequence[str], stdin: bytes, environment: Mapping[str, str] | None = None
+        self,
+        words: Sequence[str],
+        stdin: bytes,
+        environment: Mapping[str, str] | None = None,
+        *,
+        is_quiet: bool = False,
     ) -> bytes:
         done = subprocess.run(
             [*self._program, *words],
             env=environment or self._environment,
             input=stdin,
             stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL if is_quiet else None,
             check=False,
         )
         if done.returncode:

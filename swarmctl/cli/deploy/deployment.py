@@ -18,6 +18,7 @@ from swarmctl.cli.deploy.exposure import warn_of_exposure
 from swarmctl.cli.deploy.images import Images
 from swarmctl.cli.deploy.lock import ProjectLock
 from swarmctl.cli.deploy.release import last_content
+from swarmctl.cli.deploy.sources import find_sources, record_directory
 from swarmctl.cli.deploy.state import question_about, read_state
 from swarmctl.cli.deploy.volumes import seed_volumes
 from swarmctl.deploy.image_volumes import deployed_volumes, with_volumes
@@ -46,6 +47,7 @@ class Deployment:
         lock: ProjectLock,
         *,
         prune: bool,
+        server_directory: str = "",
     ) -> None:
         self._api = api
         self._client = client
@@ -60,6 +62,8 @@ class Deployment:
         self._cluster = cluster.result()
         self._earlier = earlier.result()
         self._surveyed_at = time.monotonic()
+        self._sources = find_sources(api.host, compose, project, self._cluster, server_directory)
+        self._project = self._sources.project
         self._without_image_volumes = translate(self._project, self._cluster)
         self._translate(deployed_volumes(self._without_image_volumes, self._cluster))
 
@@ -93,7 +97,8 @@ class Deployment:
         change.print_plan()
         return change
 
-    def seed_volumes(self) -> None:
+    def prepare_data(self) -> None:
+        record_directory(self._api, self._sources, self._cluster)
         local_image = partial(self._images.local_image, self._compose)
         seed_volumes(self._api, seeds(self._stack, self._cluster), local_image)
 
@@ -113,4 +118,5 @@ class Deployment:
     def _translate(self, image_volumes: dict[str, set[str]]) -> None:
         project = with_volumes(self._project, image_volumes)
         self._stack = translate(project, self._cluster, prune=self._prune)
+        self._sources.apply(self._stack, self._cluster)
         self._reporter.print(self._stack)

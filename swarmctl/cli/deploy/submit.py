@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
-from pathlib import Path
 from secrets import token_hex
 
 from swarm.api.docker.swarmkit.control_pb2 import ListServicesRequest
@@ -20,8 +19,8 @@ from swarm.errors import ConflictError, NotFoundError, PreconditionError, Unimpl
 from swarm.images.reference import is_swarm_image
 from swarm.model import TaskState
 from swarm.reports.rollout import RolloutPhase, RolloutReport, SlotPhase
-from swarm.util.files import public_directory
 from swarmctl.cli.api import Api, path
+from swarmctl.cli.host_calls import call_host
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.registry import registry_auth
 from swarmctl.cli.services.rollouts import read_rollout
@@ -41,9 +40,8 @@ def create_prerequisites(api: Api, stack: Stack, cluster: ClusterState) -> None:
             _print_warnings([response.get("Warning", "")], stack)
     for file, spec in new_files(stack, cluster).items():
         api.call("POST", f"/{file.kind}s/create", to_json(spec))
-    for service in stack.services.values():
-        if pinned_node(service.spec) == cluster.node_id:
-            _create_bind_sources(service.spec)
+    specs = [service.spec for service in stack.services.values()]
+    _create_bind_sources(api.host, [spec for spec in specs if pinned_node(spec) == cluster.node_id])
 
 
 def remove_services(api: Api, cluster: ClusterState, names: Iterable[str]) -> None:
@@ -287,13 +285,12 @@ def _without_empty(fields: Json) -> Json:
     return {key: value for key, value in fields.items() if value}
 
 
-def _create_bind_sources(spec: ServiceSpec) -> None:
+def _create_bind_sources(host: str | None, specs: Iterable[ServiceSpec]) -> None:
     """Create missing host directories, because Docker before 23 ignores ``CreateMountpoint``."""
-    for mount in spec.task.container.mounts:
-        if mount.bind_options.create_mountpoint and "{{" not in mount.source:
-            # If the path is still missing, the engine creates it or fails the task.
-            with contextlib.suppress(OSError):
-                public_directory(Path(mount.source))
+    mounts = [mount for spec in specs for mount in spec.task.container.mounts]
+    sources = [mount.source for mount in mounts if mount.bind_options.create_mountpoint]
+    if directories := [source for source in sources if "{{" not in source]:
+        call_host(host, "create_directories", directories=directories)
 
 
 def _print_warnings(warnings: Iterable[str], stack: Stack) -> None:

@@ -27,7 +27,7 @@ def test_a_missing_bind_source_gets_the_mode_that_docker_gives_it(tmp_path):
     source = tmp_path / "data/site"
     spec = ServiceSpec()
     spec.task.container.mounts.add(source=str(source)).bind_options.create_mountpoint = True
-    _create_bind_sources(spec)
+    _create_bind_sources(None, [spec])
     assert (mode(tmp_path), mode(source.parent), mode(source)) == (0o700, 0o755, 0o755)
 
 

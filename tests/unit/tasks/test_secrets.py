@@ -16,6 +16,15 @@ from agent.session.assignments import Assignments
 from agent.session.events import AssignmentsUpdate
 from agent.tasks.secrets import TaskFiles, remove_others
 from swarm.api.docker.swarmkit import specs_pb2
+from swarm.docker.file_archive import (
+    ARCHIVE_MODE,
+    MAX_ENTRIES,
+    MAX_UNPACKED,
+    Entry,
+    Kind,
+    pack,
+    unpack,
+)
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.linux import libc
 from swarm.linux.mounts import is_on_tmpfs
@@ -155,3 +164,46 @@ def test_a_node_keeps_only_what_managers_say_it_needs() -> None:
     assignments.stream_opened()
     assignments.apply(AssignmentsUpdate(complete=True, applies_to="", results_in="1"))
     assert not assignments.files
+
+
+def unpacked(run_dir: Path, archive: bytes) -> Path:
+    spec = specs_pb2.ContainerSpec()
+    spec.secrets.add(secret_name="conf").file.CopyFrom(
+        specs_pb2.FileTarget(name="/etc/conf", mode=ARCHIVE_MODE)
+    )
+    return TaskFiles(run_dir, "t1", lambda *_: archive).write(spec, IdMap(), IdMap())["/etc/conf"]
+
+
+ROOT = Entry("", Kind.DIRECTORY)
+
+
+def test_an_archive_is_unpacked(run_dir: Path) -> None:
+    entries = [ROOT, Entry("d", Kind.DIRECTORY), Entry("d/run", Kind.PROGRAM, b"#!")]
+    entries += [Entry("empty", Kind.FILE), Entry("link", Kind.LINK, b"d/run")]
+    root = unpacked(run_dir, pack(entries))
+    assert unpacked(run_dir, pack(entries)) == root, "a second attempt replaces it"
+    modes = [stat.filemode((root / entry.name).lstat().st_mode) for entry in entries]
+    assert modes == ["drwxr-xr-x", "drwxr-xr-x", "-rwxr-xr-x", "-rw-r--r--", "lrwxrwxrwx"]
+    assert (root / "link").read_bytes() == b"#!"
+    assert unpacked(run_dir, pack([Entry("", Kind.FILE, b"one")])).read_bytes() == b"one"
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        [],
+        [Entry("", Kind.LINK, b"elsewhere")],
+        [Entry("a", Kind.FILE)],
+        [ROOT, Entry("..", Kind.DIRECTORY)],
+        [ROOT, Entry("/a", Kind.FILE)],
+        [ROOT, Entry("a\0", Kind.FILE)],
+        [ROOT, Entry("a", Kind.LINK)],
+        [ROOT, Entry("a", Kind.LINK, b".."), Entry("a/b", Kind.FILE)],
+        [ROOT, Entry("a", Kind.LINK, b".."), Entry("a", Kind.DIRECTORY)],
+        [Entry("", Kind.FILE, bytes(MAX_UNPACKED))],
+        [ROOT, *(Entry(str(number), Kind.FILE) for number in range(MAX_ENTRIES))],
+    ],
+)
+def test_an_invalid_archive_is_refused(entries: list[Entry]) -> None:
+    with pytest.raises(InvalidArgumentError, match="not a valid archive"):
+        unpack(pack(entries))

@@ -1,0 +1,55 @@
+"""What is known about the source of a bind mount, on the user's machine and on the server."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from swarm.docker.file_archive import Entry
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tree:
+    """A path on the machine that has the Compose file.
+
+    Attributes:
+        has_content: whether it is a file, or holds more than placeholders such as ``.gitkeep``.
+        entries: its files, if they were asked for and can travel.
+        obstacle: why they cannot.
+        is_private: whether other users may not read one of them.
+        left_out: the names that were skipped, because they differ between two checkouts.
+    """
+
+    exists: bool = False
+    is_file: bool = False
+    has_content: bool = False
+    entries: Sequence[Entry] = field(default=(), repr=False)
+    obstacle: str = ""
+    is_private: bool = False
+    left_out: frozenset[str] = frozenset()
+
+
+class Presence(StrEnum):
+    """Whether a path exists on the server. ``UNKNOWN`` means that the login may not look."""
+
+    PRESENT = "present"
+    MISSING = "missing"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Found:
+    """A path on the server.
+
+    Attributes:
+        has_content: as for a :class:`Tree`.
+        extra: a file in it that the user's copy lacks, if they were compared.
+        differs: whether that copy has a file that the server lacks, or has with other content.
+    """
+
+    presence: Presence
+    is_directory: bool = False
+    has_content: bool = False
+    extra: str = ""
+    differs: bool = False
