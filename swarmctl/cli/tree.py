@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any, Final
 
 import click
 
 from swarm.contract import DOCKER_SOCKET, RUN_DIR
-from swarm.errors import InvalidArgumentError
+from swarm.errors import HostError, InvalidArgumentError
 from swarm.ssh.address import address_of
 from swarmctl.cli.api import Api
 from swarmctl.cli.compose.alternatives import instead_of_flag
@@ -195,9 +196,11 @@ def swarm(ctx: click.Context, host: str | None) -> None:
 
 
 def _require_host(ctx: click.Context, host: str | None) -> None:
-    """Refuse to run a command over SSH that works on the files or programs of its own machine."""
+    """Refuse a command that works on its own Linux host, if it would run on a laptop."""
     name = ctx.invoked_subcommand or ""
-    if name in _HOST_COMMANDS and not ctx.meta[_WANTS_HELP] and (address := address_of(host)):
+    if name not in _HOST_COMMANDS or ctx.meta[_WANTS_HELP]:
+        return
+    if address := address_of(host):
         is_ambiguous = name in {"exec", "logs", "ps", "run", "stop"}
         hint = f". For a project, use 'swarm compose {name}'" if is_ambiguous else ""
         raise InvalidArgumentError(
@@ -205,6 +208,8 @@ def _require_host(ctx: click.Context, host: str | None) -> None:
             f" '{address.login_command()}' and run it there, or unset SWARM_HOST to run it here"
             + hint
         )
+    if sys.platform != "linux":
+        raise HostError(f"'swarm {name}' needs Linux: log in to a Linux host and run it there")
 
 
 @click.command()

@@ -1,5 +1,7 @@
 """SSH addresses, and what a user is told if one does not work."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from swarm.errors import InvalidArgumentError, PreconditionError
@@ -102,3 +104,9 @@ def test_a_command_for_the_host_itself_says_so(no_ssh, capsys, command):
 def test_a_hint_at_dockers_client_needs_no_connection(no_ssh, capsys):
     assert invoke(["--host", "ssh://u@shop", "volume", "ls"]) == 1
     assert "docker -H ssh://u@shop/run/swarm/docker.sock" in capsys.readouterr().err
+
+
+def test_a_command_for_the_host_itself_needs_linux(monkeypatch, capsys):
+    monkeypatch.setattr("swarmctl.cli.tree.sys", SimpleNamespace(platform="darwin"))
+    assert invoke(["migrate", "status"]) == 1
+    assert "needs Linux" in capsys.readouterr().err

@@ -1,6 +1,7 @@
 """Two multiplexers that are joined by real pipes."""
 
 import os
+import select
 import socket
 import struct
 import threading
@@ -113,6 +114,15 @@ def test_a_server_notices_that_its_client_is_gone(link):
     client.close()
     with pytest.raises(BrokenPipeError):
         server.sendall(bytes(3 * WINDOW))
+
+
+def test_a_quiet_server_is_disconnected_once_its_client_is_gone(link):
+    client, server = link.open("logs")
+    client.close()
+    server.sendall(b"one line")
+    hang_up = select.poll()
+    hang_up.register(server, select.POLLHUP)
+    assert hang_up.poll(10_000)
 
 
 def test_the_server_cannot_open_a_stream_to_the_client(link):
