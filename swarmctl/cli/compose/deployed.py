@@ -75,7 +75,7 @@ class DeployedProject:
     @cached_property
     def _config(self) -> Json:
         try:
-            return Compose(replace(self._selection, profiles=["*"]), self.api.address).config()
+            return Compose(replace(self._selection, profiles=["*"]), self.api.host).config()
         except HostError as error:
             raise HostError(f"{error}; or name the project with -p") from error
 

@@ -55,7 +55,7 @@ def selected_project(ctx: click.Context, name: str = "") -> str:
         raise InvalidArgumentError("the shell's completion must not read the standard input")
     from swarmctl.cli.deploy.compose import Compose  # slow to import
 
-    return Compose(selection, Api(host_of(ctx)).address).name()
+    return Compose(selection, host_of(ctx)).name()
 
 
 @completer

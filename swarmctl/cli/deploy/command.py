@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from swarm.errors import HostError
+from swarm.ssh.session import start as start_ssh
 from swarmctl.cli.parsing.options import DURATION, add_options, flag, option, repeatable
 
 shared_options: Callable[[Any], Any] = add_options(
@@ -60,6 +61,7 @@ def deploy(
     The exit status is 0 only if the new version runs. An interrupted deployment can be repeated.
     A deployment that changes something is a release, which 'swarm compose rollback' undoes.
     """
+    start_ssh(host)  # Log in during the imports, and while Compose reads the project.
     from swarm.client import connect
     from swarmctl.cli.api import Api
     from swarmctl.cli.deploy.change import RolloutOptions
@@ -70,14 +72,14 @@ def deploy(
     from swarmctl.cli.deploy.rollback import undoing_failure
     from swarmctl.cli.deploy.selection import Selection
 
+    compose = Compose(Selection(**selection), host)
+    project = compose.read()
     api = Api(host)
-    compose = Compose(Selection(**selection), api.address)
     options = RolloutOptions(
         timeout=timeout / 1e9, with_registry_auth=with_registry_auth, timeout_option=timeout_option
     )
     try:
         with connect(host) as client:
-            project = compose.read()
             with lock_project(
                 client, project.name, "a deployment", options.timeout, dry_run=dry_run
             ) as lock:

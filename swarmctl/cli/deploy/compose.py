@@ -16,8 +16,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from swarm.contract import DOCKER_SOCKET, RUN_DIR
 from swarm.docker.convert import Json
 from swarm.errors import HostError, InvalidArgumentError
+from swarm.ssh.address import is_remote
+from swarmctl.cli.api import Api
 from swarmctl.cli.deploy import compat_compose
 from swarmctl.cli.deploy.proxies import proxy_variables
 from swarmctl.cli.deploy.selection import Selection
@@ -39,15 +42,19 @@ _NAME: Final = re.compile(rb'^name: "?([\w-]+)', re.MULTILINE)
 
 
 class Compose:
-    """The Compose program, set up for one project and for the Docker API at ``address``.
+    """The Compose program, set up for one project and for the daemon at ``host``.
+
+    Reading the project does not wait for an SSH connection. In the project's files, ``DOCKER_HOST``
+    is then what it would be on the manager, and not a temporary socket.
 
     Raises:
         HostError: no supported version of Compose is installed.
     """
 
-    def __init__(self, selection: Selection, address: str) -> None:
+    def __init__(self, selection: Selection, host: str | None) -> None:
         self._selection = selection
-        self._address = address
+        self._host = host
+        address = f"unix://{RUN_DIR}/{DOCKER_SOCKET}" if is_remote(host) else Api(host).address
         self._environment = docker_environment() | {"DOCKER_HOST": address}
         self._program = self._find()
         self._prints_yaml = False
@@ -107,7 +114,7 @@ class Compose:
 
     def build(self, keys: Sequence[str], *, pull: bool) -> None:
         """Build the images of some services, with Compose's output on stderr."""
-        if snap := snap_problem(self._address):
+        if snap := snap_problem(Api(self._host).address):
             print_warning(str(snap))
         options = ["--pull"] if pull else []
         if self._run("build", *options, "--", *keys):
@@ -120,7 +127,7 @@ class Compose:
     def _run(self, *words: str) -> int:
         done = subprocess.run(
             [*self._program, *self._selection.arguments(), *words],
-            env=self._environment,
+            env=self._environment | {"DOCKER_HOST": Api(self._host).address},
             input=self._stdin,
             stdout=sys.stderr,
             check=False,

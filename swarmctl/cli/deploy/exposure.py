@@ -5,6 +5,7 @@ A port whose file names its addresses or its clients gets no warning for what th
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
@@ -13,6 +14,7 @@ from swarm.api.docker.swarmkit.types_pb2 import PUBLISH_MODE_HOST, PortConfig
 from swarm.docker.convert import Json
 from swarm.settings import addressing, allowlists
 from swarm.ssh.address import is_remote
+from swarm.ssh.session import session_of
 from swarmctl.cli.host_calls import call_host
 from swarmctl.deploy.model import ClusterState, Project, Stack, StackService
 from swarmctl.deploy.ports import port_key, protocol_of
@@ -55,7 +57,10 @@ def warn_of_exposure(
 ) -> None:
     """Add a warning to the stack's report for each port that may become more open."""
     ports = list(_open_ports(stack))
-    if not ports:
+    deployed = cluster.stack_services(stack.name).values()
+    published = {port_key(port) for item in deployed for port in item.spec.endpoint.ports}
+    new = {port_key(port) for _, port in ports} - published
+    if not ports or not (new or _is_root(host)):  # Only root can read the firewall.
         return
     networks = cluster.networks.values()
     answer = call_host(
@@ -67,9 +72,7 @@ def warn_of_exposure(
         node_count=len(cluster.nodes),
     )
     if error := answer.get("error"):
-        deployed = cluster.stack_services(stack.name).values()
-        published = {port_key(port) for item in deployed for port in item.spec.endpoint.ports}
-        if new := {port_key(port) for _, port in ports} - published:
+        if new:
             how = "with a login as root" if is_remote(host) else "as root"
             stack.report.warn(
                 f"other hosts can reach port {', '.join(sorted(new))}. To see whether the host"
@@ -88,6 +91,11 @@ def warn_of_exposure(
                 f"service {key}: {count - MAX_WARNINGS} more of its ports may become more open: the"
                 f" labels {addressing.PUBLISH} and {allowlists.CLIENTS} cover all of its ports"
             )
+
+
+def _is_root(host: str | None) -> bool:
+    session = session_of(host)
+    return session.user == "root" if session else os.geteuid() == 0
 
 
 def _open_ports(stack: Stack) -> Iterator[tuple[StackService, PortConfig]]:

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from swarm.api.docker.swarmkit.objects_pb2 import Network
+from swarm.api.docker.swarmkit.objects_pb2 import Network, Service
 from swarm.model import Node
 from swarmctl.cli.deploy import exposure, host_exposure
 from swarmctl.cli.host_calls import call_host
@@ -49,6 +49,7 @@ def warnings(
     nodes=1,
     socket="",
     ipv6=False,
+    is_deployed=False,
     **service,
 ):
     subprocess.run(["sh", "-ec", SETUP + rules], check=True)
@@ -69,6 +70,9 @@ def warnings(
     cluster = ClusterState(id="c", node_id="n0", nodes=members, networks=networks)
     stack = translate(project, cluster)
     stack.report.warnings.clear()
+    if is_deployed:
+        deployed = {name: Service(spec=item.spec) for name, item in stack.services.items()}
+        cluster = replace(cluster, services=deployed)
     # As over SSH, the question and its answer must survive being JSON.
     monkeypatch.setattr(exposure, "call_host", call_as_json)
     exposure.warn_of_exposure(project, stack, cluster, socket)
@@ -164,6 +168,16 @@ def warnings(
 def test_a_port_that_becomes_more_open_gets_a_warning(own_ports, monkeypatch, case, text):
     found = warnings(monkeypatch, **case)
     assert [text in warning for warning in found] == [True] * bool(text), found
+
+
+@pytest.mark.parametrize(
+    ("uid", "is_deployed", "is_asked"), [(0, True, True), (1000, False, True), (1000, True, False)]
+)
+def test_only_root_has_a_deployed_port_judged_again(
+    own_ports, monkeypatch, uid, is_deployed, is_asked
+):
+    monkeypatch.setattr(exposure, "os", Mock(geteuid=lambda: uid))
+    assert bool(warnings(monkeypatch, defaults=LOOPBACK, is_deployed=is_deployed)) == is_asked
 
 
 def test_a_range_is_searched_once_for_each_kind_of_port_and_summarised(own_ports, monkeypatch):

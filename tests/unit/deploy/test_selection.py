@@ -81,3 +81,11 @@ def test_options_select_the_project_as_in_compose(project, fields, name):
     selection = Selection(**fields)
     assert Compose(selection, "").name() == name
     assert selection.plain_name() == (None if selection.env_files else name)
+
+
+def test_a_project_is_read_without_the_ssh_connection(tmp_path, monkeypatch):
+    monkeypatch.setattr("swarm.ssh.session.Session", None)  # Connecting would fail.
+    file = tmp_path / "compose.yaml"
+    file.write_text("services: {web: {image: web, environment: {HOST: $DOCKER_HOST}}}")
+    project = Compose(Selection(files=[str(file)]), "ssh://127.0.0.1").read()
+    assert project.services["web"]["environment"] == {"HOST": "unix:///run/swarm/docker.sock"}
