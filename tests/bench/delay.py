@@ -43,7 +43,7 @@ async def _serve(port, target, target_port, round_trip):
             )
 
     await asyncio.start_server(relay, "127.0.0.1", port)
-    print("listening", flush=True)
+    print("listening", flush=True)  # noqa: T201
     await asyncio.to_thread(sys.stdin.read)
 
 

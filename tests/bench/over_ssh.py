@@ -2,13 +2,15 @@
 
 A laptop without an engine reaches the manager's ``sshd`` through :mod:`bench.delay`, with a round
 trip of 50 ms. Compose talks to the same engine directly, and has a project of its own. Each project
-has three services, and one publishes a port. The time is measured on the laptop, from the start of
-the process. With a shared connection, ssh's ``ControlMaster`` has logged in before either begins.
+has three services with a port, a volume and dependencies. Compose logs in again for each concurrent
+request, so its best case is a project with a single image. The time is measured on the laptop, from
+the start of the process. With a shared connection, ssh's ``ControlMaster`` has logged in before.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import subprocess
 import sys
@@ -26,17 +28,19 @@ from swarmctl.lab.engine import IMAGE, missing_programs
 
 ROUND_TRIP = 0.05
 ROUNDS = 8
-PATIENCE = 20.0
+PATIENCE = 10.0
 TARGET = 1.0
 PORT = 2222
 
 COMPARISONS = {
     # The project, our command, and Compose's.
     "unchanged deployment": ("plain", "deploy", "up -d"),
+    "unchanged deployment, single image": ("single", "deploy", "up -d"),
     "unchanged deployment, with builds": ("built", "deploy", "up -d --build"),
     "ps": ("plain", "compose ps", "ps"),
 }
 
+_ROLES = ("web", "worker", "db")
 _SHARING = "ControlMaster auto\nControlPath ~/.ssh/shared\nControlPersist 60\n"
 
 
@@ -44,8 +48,12 @@ def run() -> Sequence[Row]:
     if missing := missing_programs():
         raise SkippedError(f"needs {', '.join(missing)}")
     with ssh_lab("bssh") as office, _distant_laptop(office) as laptop:
-        for port, name in enumerate(("plain", "built", "plain-peer", "built-peer"), 8000):
-            _write_project(laptop, name, port)
+        for role in _ROLES:
+            office.hosts.docker(MANAGER, "tag", IMAGE, f"plain-{role}")
+        ports = itertools.count(8000)
+        for kind in ("plain", "single", "built"):
+            for name in (kind, f"{kind}-peer"):
+                _write_project(laptop, name, kind, next(ports))
         rows = list(_rows(laptop, ""))
         laptop.write(".ssh/config", _SHARING)
         return [*rows, *_rows(laptop, ", shared connection")]
@@ -90,15 +98,20 @@ def _seconds(laptop: User, project: str, command: str) -> float:
     return int(result.stdout) / 1e9
 
 
-def _write_project(laptop: User, name: str, port: int) -> None:
+def _write_project(laptop: User, name: str, kind: str, port: int) -> None:
     services = {}
-    for key in ("web", "worker", "db"):
+    for role in _ROLES:
         service = {"command": "httpd -f -h /www", "init": True, "restart": "always"}
-        if name.startswith("built"):
-            laptop.write(f"{name}/{key}/Dockerfile", f"FROM {IMAGE}\nCOPY role /\n")
-            laptop.write(f"{name}/{key}/role", key)
-            services[key] = service | {"build": key}
+        if kind == "built":
+            laptop.write(f"{name}/{role}/Dockerfile", f"FROM {IMAGE}\nCOPY role /\n")
+            laptop.write(f"{name}/{role}/role", role)
+            services[role] = service | {"build": role}
         else:
-            services[key] = service | {"image": IMAGE, "pull_policy": "never"}
-    services["web"]["ports"] = [f"{port}:80"]
-    laptop.write(f"{name}/compose.yaml", f"services: {json.dumps(services)}\n")
+            image = IMAGE if kind == "single" else f"plain-{role}"
+            services[role] = service | {"image": image, "pull_policy": "never"}
+    services["web"] |= {"ports": [f"{port}:80"], "depends_on": ["db"]}
+    services["worker"]["depends_on"] = ["db"]
+    services["db"]["volumes"] = ["data:/data"]
+    project = {"services": services, "volumes": {"data": {}}}
+    text = "".join(f"{key}: {json.dumps(value)}\n" for key, value in project.items())
+    laptop.write(f"{name}/compose.yaml", text)
