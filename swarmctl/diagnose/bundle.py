@@ -89,8 +89,14 @@ def _contents(client: Client, checks: Iterable[Check], run_dir: Path) -> Iterato
         yield "host/daemon.toml", config.read_text(errors="replace")
     yield "host/network.json", _network(None)
     yield "host/firewall.txt", _rules(Path("/proc/self/ns/net"))
-    routers = run_dir / "netns"
-    for router in sorted(routers.iterdir()) if routers.is_dir() else ():
+    routers = []
+    try:
+        routers = sorted((run_dir / "netns").iterdir())
+    except PermissionError:
+        yield "routers.error", "only root can look into the routers"
+    except FileNotFoundError:
+        pass  # the daemon has never run
+    for router in routers:
         yield f"routers/{router.name}/network.json", _network(router)
         yield f"routers/{router.name}/firewall.txt", _rules(router)
     yield "log.txt", _log(run_dir)
@@ -118,7 +124,7 @@ def _network(netns: Path | None) -> str:
     try:
         with in_netns(netns) if netns else contextlib.nullcontext():
             return _json(netstate.dump())
-    except SwarmError as error:
+    except (SwarmError, OSError) as error:
         return _json({"error": str(error)})
 
 
@@ -127,7 +133,7 @@ def _rules(netns: Path) -> str:
     try:
         with in_netns(netns), Nftables() as nft:
             return "".join(_table(nft, family, name) for family, name in nft.tables())
-    except SwarmError as error:
+    except (SwarmError, OSError) as error:
         return str(error)
 
 
