@@ -14,6 +14,7 @@ CALLS: Final = {
     "create_directories": "swarmctl.cli.deploy.mount_files:create",
     "doctor": "swarmctl.diagnose.host_report:report",
     "exposure": "swarmctl.cli.deploy.host_exposure:judge_ports",
+    "has_program": "swarmctl.cli.containers.image_hint:has_program",
     "reach": "swarmctl.cli.host_calls:reach",
     "survey_paths": "swarmctl.cli.deploy.mount_files:survey",
 }

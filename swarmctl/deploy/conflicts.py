@@ -60,9 +60,10 @@ def _check_plain_compose(stack: Stack, cluster: ClusterState) -> bool:
             names.append(container.name)
     if names:
         stack.report.refuse(
-            f"project {stack.name} already exists here under plain Compose ({listed(names)}): run"
-            f" 'docker compose -p {stack.name} down' without --volumes, and deploy again. Its named"
-            " volumes are then reused; copy any data out of anonymous volumes first"
+            f"project {stack.name} already exists under plain Compose ({listed(names)}): run"
+            f" 'docker compose -p {stack.name} down' without --volumes on the manager, and deploy"
+            " again. Its named volumes are then reused; copy any data out of anonymous volumes"
+            " first"
         )
     return bool(names)
 
@@ -90,7 +91,7 @@ def _check_writers(stack: Stack, cluster: ClusterState) -> None:
             for source in container.written:
                 writers[source] = (
                     f"container {container.name}",
-                    f"run 'docker stop {container.name}' first",
+                    f"run 'docker stop {container.name}' on the manager first",
                 )
     for name in () if stack.prunes else stack.orphans(cluster):
         if cluster.is_writing(name):
@@ -140,7 +141,9 @@ def _check_network(wanted: NetworkSpec, cluster: ClusterState, report: Report) -
     name = wanted.annotations.name
     if name not in cluster.networks:
         if name in cluster.local_networks:
-            report.refuse(f"this node has a local one of that name: run 'docker network rm {name}'")
+            report.refuse(
+                f"the manager has a local one of that name: run 'docker network rm {name}' there"
+            )
         return
     spec = cluster.networks[name].spec
     labels = {item for item in wanted.annotations.labels.items() if item[0] != STACK_LABEL}

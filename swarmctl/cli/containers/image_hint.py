@@ -15,6 +15,7 @@ from typing import Final
 import click
 
 from swarm.contract import CONTAINER_PATH
+from swarmctl.cli.host_calls import call_host
 from swarmctl.cli.parsing.options import GIVEN_OPTIONS
 from swarmctl.cli.printing.output import print_warning
 
@@ -27,14 +28,16 @@ def looks_like_image(
     env: Iterable[str] = (),
     workdir: str = "/",
     mounts: Mapping[str, str] | None = None,
+    host: str | None = None,
 ) -> bool:
-    """Return whether ``word`` resembles an image reference and is not a program on this host.
+    """Return whether ``word`` resembles an image reference and is no program on the daemon's host.
 
     Args:
         word: the first word of a container's command.
         env: the container's variables, as ``NAME=VALUE``.
         workdir: the container's working directory.
         mounts: maps the targets of its bind mounts to their sources.
+        host: the daemon's address.
     """
     if _REFERENCE.fullmatch(word) is None:
         return False
@@ -42,7 +45,12 @@ def looks_like_image(
     directories = [""] if "/" in word else variables.get("PATH", CONTAINER_PATH).split(":")
     in_container = (PurePosixPath(workdir, directory, word) for directory in directories)
     candidates = [word, *(_on_host(path, mounts or {}) for path in in_container)]
-    return not any(map(shutil.which, candidates))
+    return not call_host(host, "has_program", candidates=candidates)
+
+
+def has_program(_host: str | None, *, candidates: Sequence[str]) -> bool:
+    """Return whether one of some names and paths is a program on this host."""
+    return any(map(shutil.which, candidates))
 
 
 def _on_host(path: PurePosixPath, mounts: Mapping[str, str]) -> str:

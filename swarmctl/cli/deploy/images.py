@@ -150,7 +150,7 @@ class Images:
         if service.key in self._buildable() and pinned and pinned.is_in_registry:
             service.notes.insert(0, "not built: its image comes from the registry")
         elif service.key in self._buildable():
-            service.notes.insert(0, "built here, and pushed to the managers")
+            service.notes.insert(0, "built, and pushed to the managers")
         if pinned:
             task = service.spec.task
             task.container.image = pinned.reference

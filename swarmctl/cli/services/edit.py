@@ -127,7 +127,7 @@ def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values
       swarm service create --name files -p 8000:8000 -- python3 -m http.server
     """  # noqa: D301
     flags = _by_option(values)
-    may_be_image = not flags["--image"] and _warn_if_image(command, flags)
+    may_be_image = not flags["--image"] and _warn_if_image(api, command, flags)
     spec = new_spec(command, flags, partial(_resolve, api))
     answer = api.call("POST", "/services/create", spec, _credentials(spec, flags))
     print_warnings(answer)
@@ -142,13 +142,13 @@ def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values
         wait_until_converged(api, service_id, quiet=quiet)
 
 
-def _warn_if_image(command: Sequence[str], flags: Flags) -> bool:
+def _warn_if_image(api: Api, command: Sequence[str], flags: Flags) -> bool:
     """Warn and return True if the command of a service without an image looks like an image."""
     if not command:
         return False
     program, *arguments = command
     env = map(variable, flags["--env"])
-    if not looks_like_image(program, env=env, workdir=flags["--workdir"] or "/"):
+    if not looks_like_image(program, env=env, workdir=flags["--workdir"] or "/", host=api.host):
         return False
     rest = ["--", *arguments] if arguments else []
     warn_about_image(program, "swarm service create", ["--image", program, *rest])
