@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import shlex
 import shutil
 import signal
@@ -17,7 +16,7 @@ from support.application.images import Blob, Image
 from support.application.registry import ADDRESS, Registry
 from support.docker.docker_clients import docker_lab
 from support.manual import example
-from support.waiting import eventually
+from support.waiting import eventually, read_until
 
 from swarmctl.lab.image import BUSYBOX, busybox_image
 
@@ -100,16 +99,6 @@ class Site:
     def node_of(self, service):
         words = ("service", "ps", "--filter=desired-state=running", "--format={{.Node}}", service)
         return self.hosts.docker("m1", *words)
-
-
-def read_until(descriptor, wanted):
-    seen = b""
-    while wanted not in seen:
-        assert select.select([descriptor], [], [], SECONDS)[0], seen
-        data = os.read(descriptor, 65536)
-        assert data, seen
-        seen += data
-    return seen
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,6 @@ import hashlib
 import json
 import os
 import random
-import select
 import signal
 import subprocess
 import termios
@@ -20,7 +19,7 @@ import pytest
 from support.docker.docker_clients import DockerLab
 from support.harness.hangup import default_hangup_for_children
 from support.lab.labs import clean_lab
-from support.waiting import eventually, wait_until
+from support.waiting import eventually, read_until
 
 from agent.tasks.exec_output import ENGINE_GRACE
 from swarmctl.lab.cluster import Lab
@@ -105,18 +104,6 @@ class Swarm:
             lambda: self.exec(task, "sh", "-c", script).stdout,
             lambda found: "listed\n" in found and mark not in found,
         )
-
-
-def read_until(descriptor: int, wanted: bytes) -> bytes:
-    seen = bytearray()
-
-    def has_arrived() -> bool:
-        if select.select([descriptor], [], [], 0)[0]:
-            seen.extend(os.read(descriptor, 65536))
-        return wanted in seen
-
-    wait_until(has_arrived, seconds=SECONDS, what=lambda: f"no {wanted!r} in {seen[-500:]!r}")
-    return bytes(seen)
 
 
 @pytest.fixture(scope="module")

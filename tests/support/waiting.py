@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
+import select
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from swarmctl.lab.processes import wait_until
 
-__all__ = ["eventually", "until", "wait_until"]
+__all__ = ["eventually", "read_until", "until", "wait_until"]
 
 T = TypeVar("T")
 _ITERATIONS = 200
@@ -49,3 +51,16 @@ def eventually(read: Callable[[], T], wanted: Any, *, seconds: float = 90) -> T:
 
     wait_until(check, seconds=seconds, what=lambda: f"saw {seen[0]!r} instead of {wanted!r}")
     return seen[0]
+
+
+def read_until(descriptor: int, wanted: bytes) -> bytes:
+    """Read from a pipe or a terminal until ``wanted`` has arrived, and return all of it."""
+    seen = bytearray()
+
+    def has_arrived() -> bool:
+        if select.select([descriptor], [], [], 0)[0]:
+            seen.extend(os.read(descriptor, 65536))
+        return wanted in seen
+
+    wait_until(has_arrived, seconds=120, what=lambda: f"no {wanted!r} in {seen[-500:]!r}")
+    return bytes(seen)

@@ -27,6 +27,8 @@ from swarmctl.lab.faults import Partition
 MANAGER = "m1"
 LOGIN, OUTSIDER = "www-data", "nobody"
 """Logins inside and outside the group ``swarm``. The daemon knows only this machine's accounts."""
+BARE_PORT = 2222
+"""A second port of ``sshd``, on which logins have no ``swarm`` in their PATH."""
 
 
 class Office:
@@ -72,6 +74,10 @@ class Office:
             "DisableForwarding yes",
             "PidFile none",
             "SetEnv " + " ".join(f"{name}={value}" for name, value in variables.items()),
+            "Port 22",
+            f"Port {BARE_PORT}",
+            f"Match LocalPort {BARE_PORT}",
+            "SetEnv PATH=/nonexistent",
         ]
         (folder / "sshd_config").write_text("\n".join(settings))
         self._server.file("/run/sshd").mkdir(mode=0o755)
@@ -104,7 +110,7 @@ class Office:
         self._cleanup.callback(machine.close)
         user = User(machine, account, {SWARM_HOST: f"ssh://{LOGIN}@{MANAGER}"})
         host_key = (self._folder / "host-key.pub").read_text()
-        user.write(".ssh/known_hosts", f"* {host_key}")
+        user.write(".ssh/known_hosts", f"{MANAGER} {host_key}")
         user.write(".ssh/id_ed25519", (self._folder / "user-key").read_text())
         (user.home / ".ssh/id_ed25519").chmod(0o600)
         return user

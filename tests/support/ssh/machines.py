@@ -193,13 +193,19 @@ class User:
         """Return the user's processes and temporary files."""
         temporary = self.machine.file(self.variables.get("TMPDIR", "/tmp"))
         uid = self.account.uid
-        found = [path.name for path in temporary.iterdir() if path.lstat().st_uid == uid]
-        for pid in processes_of(self.machine.lab.state, self.machine.host):
-            try:
-                status = Path(f"/proc/{pid}/status").read_text()
-                command = Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
-            except OSError:
-                continue
-            if f"\nUid:\t{uid}\t" in status and start_time(pid):
-                found.append(command.replace("\0", " "))
-        return found
+        files = [path.name for path in temporary.iterdir() if path.lstat().st_uid == uid]
+        return files + list_commands(self.machine.lab, self.machine.host, uid)
+
+
+def list_commands(lab: Lab, host: str, uid: int = 0) -> list[str]:
+    """Return the command lines of a user's processes on a host."""
+    commands = []
+    for pid in processes_of(lab.state, host):
+        try:
+            status = Path(f"/proc/{pid}/status").read_text()
+            command = Path(f"/proc/{pid}/cmdline").read_text(errors="replace")
+        except OSError:
+            continue
+        if f"\nUid:\t{uid}\t" in status and start_time(pid):
+            commands.append(command.replace("\0", " "))
+    return commands
