@@ -23,6 +23,7 @@ from swarmctl.cli.deploy import mount_files, sources
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.selection import Selection
 from swarmctl.deploy.files import obsolete_files
+from swarmctl.deploy.host_ties import host_paths
 from swarmctl.deploy.model import Container, FileName, Report, StackService
 from swarmctl.deploy.pins import pinned_node
 from swarmctl.deploy.plan import plan
@@ -351,3 +352,40 @@ def test_a_path_that_cannot_be_examined_gets_a_warning(laptop, server, cluster):
     assert mounted(stack) == [f"{server}/loop/data"]
     assert "may not look at" in warnings(stack)
     assert "may not read" in warnings(stack)
+
+
+def test_what_others_write_on_the_server_does_not_travel(laptop, server, cluster, deployed):
+    checkout(server, certbot={"volumes": ["./conf:/certs"]}, files={"conf/a": ""})
+    checkout(laptop, CONF, files={"conf/a": ""})
+    with_leftover = deployed(on_manager(server, cluster))
+    container = Container("certbot", {}, False, [f"{server}/conf"])
+    with_container = dataclasses.replace(cluster, containers=[container])
+    for state in (with_leftover, with_container):
+        assert mounted(from_laptop(laptop, state, server)) == [f"{server}/conf"]
+
+
+def test_a_device_and_a_propagating_mount_are_the_servers(laptop, server, cluster):
+    text = """
+services: {web: {image: x, volumes: ["vol:/a:ro", "./b:/b:ro,rslave"]}}
+volumes: {vol: {driver: local, driver_opts: {o: bind, type: none, device: ./a}}}
+"""
+    files = {"a/x": "", "b/x": ""}
+    stack = from_laptop(
+        write(laptop, {"compose.yaml": text} | files), cluster, write(server, files)
+    )
+    assert host_paths(stack.services["shop_web"].spec) == [f"{server}/a", f"{server}/b"]
+
+
+def test_an_ambiguous_directory_is_not_guessed(laptop, server, cluster, deployed):
+    running = deployed(on_manager(checkout(server, DATA, "/var/logs:/logs"), cluster))
+    del running.services["shop_web"].spec.annotations.labels[DIRECTORY]
+    assert "has no directory" in errors(
+        from_laptop(checkout(laptop, DATA, "./logs:/logs"), running)
+    )
+
+
+def test_a_service_with_constraints_runs_where_it_would_with_the_mount(laptop, cluster):
+    web = {"volumes": [CONF], "deploy": {"placement": {"constraints": ["node.hostname!=m3"]}}}
+    checkout(laptop, files={"conf": ""}, web=web)
+    for stack in (from_laptop(laptop, cluster), on_manager(laptop, cluster)):
+        assert pinned_node(stack.services["shop_web"].spec) == "m1"
