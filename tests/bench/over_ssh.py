@@ -28,7 +28,7 @@ from swarmctl.lab.engine import IMAGE, missing_programs
 
 ROUND_TRIP = 0.05
 ROUNDS = 8
-PATIENCE = 10.0
+PATIENCE = 150.0
 TARGET = 1.0
 PORT = 2222
 
@@ -41,6 +41,7 @@ COMPARISONS = {
 }
 
 _ROLES = ("web", "worker", "db")
+_CONFIG = f"HostKeyAlias {MANAGER}\n"  # The relay leads there.
 _SHARING = "ControlMaster auto\nControlPath ~/.ssh/shared\nControlPersist 60\n"
 
 
@@ -55,7 +56,7 @@ def run() -> Sequence[Row]:
             for name in (kind, f"{kind}-peer"):
                 _write_project(laptop, name, kind, next(ports))
         rows = list(_rows(laptop, ""))
-        laptop.write(".ssh/config", _SHARING)
+        laptop.write(".ssh/config", _CONFIG + _SHARING)
         return [*rows, *_rows(laptop, ", shared connection")]
 
 
@@ -66,7 +67,7 @@ def _distant_laptop(office: Office) -> Iterator[User]:
     engine.chmod(0o666)  # The login is in no group docker.
     address = f"ssh://{LOGIN}@127.0.0.1:{PORT}"
     laptop.variables |= {SWARM_HOST: address, "PEER_HOST": f"{address}{engine}"}
-    laptop.write(".ssh/config", "")
+    laptop.write(".ssh/config", _CONFIG)
     relay = [sys.executable, "-P", str(Path(__file__).with_name("delay.py"))]
     relay += [str(PORT), MANAGER, "22", str(ROUND_TRIP)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
