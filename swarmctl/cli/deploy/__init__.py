@@ -8,6 +8,9 @@ Before the command changes anything, ``validation`` sends the planned objects to
 :mod:`manager.rpc.plans` applies them with the same functions as real requests, in a transaction
 that it then abandons. ``exposure`` compares who can reach the ports before and afterwards.
 
+Over SSH, each call that waits for another costs a round trip, so independent ones go through
+:class:`swarmctl.cli.at_once.AtOnce`. ``tests/lab/test_deploy.py`` counts those that remain.
+
 After the change, the command does not infer the scheduler's decisions from task lists. It asks for
 a report (``docs/reference/faults.md``):
 
