@@ -162,6 +162,7 @@ def test_a_deployment_that_loses_its_connection_can_be_repeated(site, step, loss
             output = process.communicate(timeout=SECONDS)[0].decode()
             assert process.returncode == 1, output
             assert re.search(r"(?m)^Error: .*the SSH connection to m1 was lost", output), output
+            assert output.count("SSH connection") == 1, output
             eventually(site.laptop.leftovers, [])
             # With its default settings, sshd itself waits for TCP to give up.
             eventually(site.office.login.leftovers, lambda found: all("sshd" in x for x in found))

@@ -74,9 +74,10 @@ def warn_of_exposure(
     if error := answer.get("error"):
         if new:
             how = "with a login as root" if is_remote(host) else "as root"
+            cause = f" ({error})" if _is_root(host) else ""
             stack.report.warn(
                 f"other hosts can reach port {', '.join(sorted(new))}. To see whether the host"
-                f" kept it private under Compose, run 'swarm deploy --dry-run' {how} ({error})"
+                f" kept it private under Compose, run 'swarm deploy --dry-run' {how}{cause}"
             )
         return
     counts: Counter[str] = Counter()

@@ -17,6 +17,7 @@ from swarm.client import Client
 from swarm.docker.convert import Json
 from swarm.errors import ConflictError, NotFoundError, SwarmError
 from swarm.images.reference import PREFIX, Reference, is_local_tag, parse
+from swarm.ssh.session import SshError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.printing.output import print_warning
 
@@ -101,4 +102,5 @@ def _warning_on_failure() -> Iterator[None]:
     try:
         yield
     except SwarmError as error:
-        print_warning(f"an old image may remain on disk: {error}")
+        cause = "" if isinstance(error, SshError) else f": {error}"
+        print_warning(f"an old image may remain on disk{cause}")

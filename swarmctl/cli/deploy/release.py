@@ -20,6 +20,7 @@ from swarm.errors import (
     SwarmError,
     UnimplementedError,
 )
+from swarm.ssh.session import SshError
 from swarmctl.cli.deploy.lock import ProjectLock, old_manager_advice
 from swarmctl.cli.deploy.rollout import TRANSIENT
 from swarmctl.cli.printing.output import print_warning
@@ -110,7 +111,9 @@ def _end(client: Client, lock: ProjectLock, outcome: pb.ReleaseOutcome.ValueType
     try:
         lock.releases = _retry(lambda: client.releases.EndRelease(request)).releases
     except SwarmError as error:
-        print_warning(f"release {lock.releases[-1].number} is listed as interrupted: {error}")
+        is_reported = isinstance(error, SshError) and outcome == pb.RELEASE_OUTCOME_FAILED
+        cause = "" if is_reported else f": {error}"
+        print_warning(f"release {lock.releases[-1].number} is listed as interrupted{cause}")
 
 
 def _retry(call: Callable[[], T]) -> T:

@@ -180,6 +180,13 @@ def test_only_root_has_a_deployed_port_judged_again(
     assert bool(warnings(monkeypatch, defaults=LOOPBACK, is_deployed=is_deployed)) == is_asked
 
 
+@pytest.mark.parametrize(("uid", "has_cause"), [(0, True), (1000, False)])
+def test_only_root_is_told_why_the_host_cannot_be_read(own_ports, monkeypatch, uid, has_cause):
+    monkeypatch.setattr(exposure, "os", Mock(geteuid=lambda: uid))
+    (warning,) = warnings(monkeypatch, socket="/missing")
+    assert warning.endswith(")") == has_cause
+
+
 def test_a_range_is_searched_once_for_each_kind_of_port_and_summarised(own_ports, monkeypatch):
     search = Mock(wraps=host_exposure.lost_rule)
     monkeypatch.setattr(host_exposure, "lost_rule", search)
