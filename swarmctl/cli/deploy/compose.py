@@ -78,7 +78,8 @@ class Compose:
                 contents[file], modes[file] = _read_file(Path(definition["file"]))
             else:
                 contents[file] = self._content(definition)
-        return Project(config, directory, contents, modes, proxy_variables())
+        proxies = proxy_variables(is_remote=is_remote(self._host))
+        return Project(config, directory, contents, modes, proxies)
 
     def name(self) -> str:
         """Return the project's name."""

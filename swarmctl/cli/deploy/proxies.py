@@ -22,12 +22,15 @@ _VARIABLES: Final = {
 _DEFAULT_HOST: Final = "unix:///var/run/docker.sock"
 
 
-def proxy_variables() -> dict[str, str]:
-    """Return the variables for the engine that ``docker compose up`` would use."""
+def proxy_variables(*, is_remote: bool = False) -> dict[str, str]:
+    """Return the variables for the engine that ``docker compose up`` would use.
+
+    A remote engine gets the default settings, and never those of this machine's own engine.
+    """
     path = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
     try:
         proxies = json.loads(path.read_bytes().strip() or b"{}").get("proxies") or {}
-        host = os.environ.get("DOCKER_HOST") or _DEFAULT_HOST
+        host = "default" if is_remote else os.environ.get("DOCKER_HOST") or _DEFAULT_HOST
         settings = proxies.get(host, proxies.get("default")) or {}
         values = {_VARIABLES.get(key.lower()): value for key, value in settings.items()}
     except FileNotFoundError:

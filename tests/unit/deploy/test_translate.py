@@ -9,6 +9,7 @@ from swarm.docker.convert import from_json, to_json
 from swarm.docker.task_templates import expand_sample
 from swarm.errors import InvalidArgumentError
 from swarm.model import Annotations
+from swarmctl.cli.deploy.proxies import proxy_variables
 from swarmctl.deploy.ports import describe_ports
 from swarmctl.deploy.translate import translate
 
@@ -199,6 +200,15 @@ def test_all_problems_are_reported_together(resolve, directory, cluster):
 def test_a_missing_file_is_named(resolve):
     with pytest.raises(InvalidArgumentError, match=r"cannot read the file .*/missing"):
         resolve("{services: {web: {image: web, secrets: [key]}}, secrets: {key: {file: missing}}}")
+
+
+def test_a_remote_engine_does_not_get_the_proxy_of_the_local_one(tmp_path, monkeypatch):
+    proxies = {"default": {"noProxy": "all"}, "unix:///var/run/docker.sock": {"noProxy": "local"}}
+    (tmp_path / "config.json").write_text(json.dumps({"proxies": proxies}))
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    monkeypatch.delenv("DOCKER_HOST", raising=False)
+    assert proxy_variables()["NO_PROXY"] == "local"
+    assert proxy_variables(is_remote=True)["NO_PROXY"] == "all"
 
 
 def test_files_builds_and_proxies(resolve, directory, cluster, monkeypatch):
