@@ -1,7 +1,8 @@
 """Builds the temporary nftables table that follows test packets. This module does no I/O.
 
-The table has a base chain for each :class:`~swarm.reports.packets.Station`, before or after all
-other chains of a hook. The first ones have the kernel trace the packets, so each reports them.
+The table has a base chain for each :class:`~swarm.reports.packets.Hook`, before or after all
+other chains of its netfilter hook. The first ones have the kernel trace the packets, so each chain
+reports them.
 
 It also keeps the packets harmless. It accepts nothing that another table would drop.
 """
@@ -16,22 +17,22 @@ from agent.diagnostics.packet_format import match_packet, match_run
 from agent.diagnostics.packet_sender import validate
 from swarm.contract import MESH_DEVICE
 from swarm.reports.mesh import MESH_ADDRESSES
-from swarm.reports.packets import Station, WatchedNamespace
+from swarm.reports.packets import Hook, WatchedNamespace
 from swarm.util.ip import IPAddress
 
 _FIRST: Final = -1000
 _LAST: Final = 2**31 - 2  # Only the confirmation of conntrack entries follows.
 
-_HOOKS: Final = {
-    Station.ARRIVED: ("prerouting", _FIRST),
-    Station.ROUTING: ("prerouting", _LAST),
-    Station.INPUT: ("input", _FIRST),
-    Station.DELIVERED: ("input", _LAST),
-    Station.FORWARD: ("forward", _FIRST),
-    Station.FORWARDED: ("forward", _LAST),
-    Station.SENT: ("output", _FIRST),
-    Station.LEAVING: ("postrouting", _FIRST),
-    Station.LEFT: ("postrouting", _LAST),
+_BASE_CHAINS: Final = {
+    Hook.ARRIVED: ("prerouting", _FIRST),
+    Hook.ROUTING: ("prerouting", _LAST),
+    Hook.INPUT: ("input", _FIRST),
+    Hook.DELIVERED: ("input", _LAST),
+    Hook.FORWARD: ("forward", _FIRST),
+    Hook.FORWARDED: ("forward", _LAST),
+    Hook.SENT: ("output", _FIRST),
+    Hook.LEAVING: ("postrouting", _FIRST),
+    Hook.LEFT: ("postrouting", _LAST),
 }
 
 
@@ -53,8 +54,8 @@ def commands(
         guarded: the addresses of the watched containers on this node.
     """
     chains = {
-        str(station): f"filter hook {hook} priority {priority}"
-        for station, (hook, priority) in _HOOKS.items()
+        str(hook): f"filter hook {name} priority {priority}"
+        for hook, (name, priority) in _BASE_CHAINS.items()
     }
     rules = list(_common_rules(run, watched))
     if watched.namespace.container_id:
@@ -78,22 +79,22 @@ def commands(
 
 def _common_rules(run: int, watched: WatchedNamespace) -> Iterator[str]:
     for match in match_run(run):
-        yield f"{Station.ARRIVED} {match} meta nftrace set 1"
-        yield f"{Station.SENT} {match} meta nftrace set 1"
-    yield f"{Station.DELIVERED} {match_run(run).udp} drop"
+        yield f"{Hook.ARRIVED} {match} meta nftrace set 1"
+        yield f"{Hook.SENT} {match} meta nftrace set 1"
+    yield f"{Hook.DELIVERED} {match_run(run).udp} drop"
     for token in watched.held:
-        yield from (f"{Station.LEFT} {match} drop" for match in match_packet(token).requests)
+        yield from (f"{Hook.LEFT} {match} drop" for match in match_packet(token).requests)
 
 
 def _container_rules(run: int) -> Iterator[str]:
     """Yield the rules that keep a container from passing the packets on to other machines.
 
-    The reset takes the way that the other machine's answer would take.
+    The reset takes the path that the other machine's answer would take.
     """
     matches = match_run(run)
-    yield f"{Station.FORWARDED} {matches.tcp} reject with tcp reset"
-    yield f"{Station.FORWARDED} {matches.udp} drop"
-    yield f"{Station.FORWARDED} {matches.icmp} drop"
+    yield f"{Hook.FORWARDED} {matches.tcp} reject with tcp reset"
+    yield f"{Hook.FORWARDED} {matches.udp} drop"
+    yield f"{Hook.FORWARDED} {matches.icmp} drop"
 
 
 def _host_rules(run: int, guarded: Collection[IPAddress]) -> Iterator[str]:
@@ -101,7 +102,7 @@ def _host_rules(run: int, guarded: Collection[IPAddress]) -> Iterator[str]:
     stray = f'{match_run(run).udp} ct status dnat oifname != {{ "lo", "{MESH_DEVICE}" }}'
     if addresses := sorted(str(address) for address in guarded if address.version == 4):
         stray += f" ip daddr != {{ {', '.join(addresses)} }}"
-    yield f"{Station.LEFT} {stray} drop"
+    yield f"{Hook.LEFT} {stray} drop"
 
 
 def _steering_rules(watched: WatchedNamespace) -> Iterator[str]:

@@ -24,10 +24,10 @@ from swarm.linux.netns import in_netns, open_netns, own_netns
 from swarm.linux.nftables import Nftables
 from swarm.linux.userns import set_buffer
 from swarm.reports.packets import (
+    Hook,
     Namespace,
     RoutingFault,
     Sighting,
-    Station,
     UnwatchedNamespace,
     WatchedNamespace,
     WatchFacts,
@@ -43,7 +43,7 @@ LEASE: Final = 60.0
 
 _BUFFER: Final = 16 << 20
 """Bytes of trace events that the kernel keeps for one namespace."""
-_STATIONS: Final = frozenset(map(str, Station))
+_HOOKS: Final = frozenset(map(str, Hook))
 _SELECTS_CLIENTS: Final = re.compile(r"saddr|\bset\b|limit|recent|geoip")
 """Matches the text of the rules whose verdict can depend on who the client is."""
 
@@ -53,8 +53,8 @@ class _Progress:
     """The events of one packet in one namespace.
 
     Attributes:
-        first, last: those of the stations that it has passed first and last.
-        drop: that of the rule which has dropped it after the last station.
+        first, last: those of the hooks that it has passed first and last.
+        drop: that of the rule which has dropped it after the last hook.
     """
 
     first: nftrace.Event
@@ -107,12 +107,12 @@ class _Observer:
         return [self._sighting(*item) for item in self._progress.items()]
 
     def _note(self, identity: Identity, event: nftrace.Event) -> None:
-        is_station = event.table == self._table and event.chain in _STATIONS
+        is_hook = event.table == self._table and event.chain in _HOOKS
         progress = self._progress.get(identity)
         if progress is None:
-            if is_station:
+            if is_hook:
                 self._progress[identity] = _Progress(event, event)
-        elif not is_station:
+        elif not is_hook:
             if event.is_drop:
                 progress.drop = event
         else:
@@ -121,13 +121,13 @@ class _Observer:
 
     def _sighting(self, identity: Identity, progress: _Progress) -> Sighting:
         packet = progress.last.packet
-        station = Station(progress.last.chain)
+        hook = Hook(progress.last.chain)
         has_ports = packet.protocol in {packet_format.TCP, packet_format.UDP}
         sighting = Sighting(
             token=identity.token,
             is_reply=identity.is_reply,
             namespace=self.namespace,
-            station=station,
+            station=hook,
             arrived_on=self._interface(progress.first.packet.arrival),
             leaving_on=self._interface(packet.departure),
             source=str(packet.source),
@@ -140,9 +140,9 @@ class _Observer:
             rule, may_select = self._describe(progress.drop)
             table = progress.drop.table
             return replace(sighting, drop=rule, drop_table=table, drop_may_select=may_select)
-        if station is Station.ROUTING:
+        if hook is Hook.ROUTING:
             return replace(sighting, routing_fault=self._routing_fault(packet))
-        if station is Station.DELIVERED:
+        if hook is Hook.DELIVERED:
             route = self._routes.route_to(packet.source, source=packet.destination)
             return replace(sighting, reply_on=self._interface(route.ifindex if route else 0))
         return sighting

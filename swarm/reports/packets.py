@@ -19,8 +19,8 @@ NOWHERE: Final = "203.0.113.254"
 """The destination of packets that are held before they leave their host (RFC 5737)."""
 
 
-class Station(StrEnum):
-    """A point in a network namespace at which a packet is seen."""
+class Hook(StrEnum):
+    """A point at which a packet is seen: the start or the end of a netfilter hook."""
 
     ARRIVED = "arrived"
     ROUTING = "routing"
@@ -119,6 +119,11 @@ class Sighting:
     drop_may_select: bool = False
     routing_fault: str = ""
     reply_on: str = ""
+
+    @property
+    def hook(self) -> str:
+        """The :class:`Hook` at which the packet was seen last. The wire format calls it station."""
+        return self.station
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

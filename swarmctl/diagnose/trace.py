@@ -33,7 +33,7 @@ from swarmctl.diagnose.paths.allowlists import explain_refusal, explain_unknown_
 from swarmctl.diagnose.paths.follow import follow
 from swarmctl.diagnose.paths.foreign import judge_unreachable
 from swarmctl.diagnose.paths.names import Located, Names, describe, judge_source, judge_target
-from swarmctl.diagnose.paths.packets import Cause, Journey, container_stop, find_ending, router_stop
+from swarmctl.diagnose.paths.packets import Cause, Journey, container_hop, find_ending, router_hop
 from swarmctl.diagnose.paths.path import (
     Path,
     judge_network,
@@ -263,23 +263,23 @@ def _follow_foreign(client: Client, nodes: Nodes, names: Names, port: int) -> li
     address = _target_address(names)
     if nodes.is_docker_engine(names.sources[0].node_id) and not _is_virtual(client, address):
         return foreign_paths.judge_from_docker_node(names.sources, client.networks(), address)
-    way = foreign_paths.find_way(nodes, names.sources, address) if address else None
-    if way is None:
+    foreign = foreign_paths.find_path(nodes, names.sources, address) if address else None
+    if foreign is None:
         return []
-    if not way.is_bridged:
-        return [judge_unreachable(way.reports)]
-    hops = way.hops
-    pairs = _find(client, nodes, names.source, way.holder).pairs if way.holder else []
+    if not foreign.is_bridged:
+        return [judge_unreachable(foreign.reports)]
+    hops = foreign.hops
+    pairs = _find(client, nodes, names.source, foreign.holder).pairs if foreign.holder else []
     for source, holder in pairs:
-        if source.endpoint.network_id == way.source.endpoint.network_id:
+        if source.endpoint.network_id == foreign.source.endpoint.network_id:
             hops.append(passed("name", describe(holder)))
-            start = _with_version_first(source, way.holder)
-            path = _collect(nodes, start, _with_version_first(holder, way.holder), 0)
+            start = _with_version_first(source, foreign.holder)
+            path = _collect(nodes, start, _with_version_first(holder, foreign.holder), 0)
             hops += (hop for hop in judge_path(path) if hop.name != "process")
             break
     target = Target(protocol="tcp" if port else "icmp", host=address, port=port)
-    tried = _ask_source(nodes, way.source, target)[0] or ConnectionFacts(error="not tested")
-    return [*hops, way.judge_destination(address, port, tried)]
+    tried = _ask_source(nodes, foreign.source, target)[0] or ConnectionFacts(error="not tested")
+    return [*hops, foreign.judge_destination(address, port, tried)]
 
 
 def _is_virtual(client: Client, address: str) -> bool:
@@ -331,11 +331,11 @@ def _with_ending(nodes: Nodes, path: Path, hops: tuple[Check, ...]) -> tuple[Che
     if failure is None or failure.fault != "no-answer" or any(end.endpoint.remote for end in ends):
         return hops
     sender, receiver = (
-        container_stop(it.node_id, it.node, it.endpoint.container_id, it.endpoint.container)
+        container_hop(it.node_id, it.node, it.endpoint.container_id, it.endpoint.container)
         for it in ends
     )
     routers = (
-        router_stop(it.node_id, it.node, it.endpoint.network_id, it.endpoint.network) for it in ends
+        router_hop(it.node_id, it.node, it.endpoint.network_id, it.endpoint.network) for it in ends
     )
     is_ping = failure.name != "process"
     packet = Packet(
@@ -345,7 +345,7 @@ def _with_ending(nodes: Nodes, path: Path, hops: tuple[Check, ...]) -> tuple[Che
         port=0 if is_ping else path.port,
     )
     journey = Journey(
-        packet=packet, way=(sender, *dict.fromkeys(routers), receiver), ends=(receiver,)
+        packet=packet, path=(sender, *dict.fromkeys(routers), receiver), ends=(receiver,)
     )
     (outcome,) = follow(nodes, [journey], is_thorough=True)
     if outcome.untested or outcome.blind_spot or outcome.answer.reply == Reply.ACCEPTED:

@@ -49,21 +49,22 @@ def judge_encrypted_paths(probes: Mapping[tuple[str, str], ProbeFacts]) -> Itera
 
 def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFacts | None) -> Check:
     """Check that encrypted packets from ``node`` reach ``peer``. ``back`` is the reverse probe."""
-    way = f"from {node} to {peer}"
+    direction = f"from {node} to {peer}"
     between = f"between {node} and {peer}"
     gossip = f"start the daemon on {peer}, or open UDP 7946 {between}"
     if probe.ipsec_conflict:
         return failed(
             NAME,
             f"the host's own IPsec policy '{probe.host_ipsec}' competes with that of encrypted "
-            f"networks {way}",
+            f"networks {direction}",
             f"on {node}, give that policy a priority above 0; see 'ip xfrm policy'",
             "host-ipsec",
         )
     if probe.encryption == "pending":
         return failed(
             NAME,
-            f"no encrypted packets are sent {way}: the handshake of ESP in UDP gets no answer",
+            f"no encrypted packets are sent {direction}: the handshake of ESP in UDP gets no"
+            " answer",
             gossip,
             "handshake",
         )
@@ -73,32 +74,32 @@ def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFac
             fix = f"if this lasts, {fix}. If those packets already pass, {gossip}"
         return warning(
             NAME,
-            f"{_PROTOCOL_50} is still in use {way}, and will stop at the next reboot unless "
+            f"{_PROTOCOL_50} is still in use {direction}, and will stop at the next reboot unless "
             "ESP in UDP works by then",
             fix,
             "handshake",
         )
     if not probe.answered:
-        return unknown(NAME, f"{_format(probe)} {way} was not tested: probes get no answer")
+        return unknown(NAME, f"{_format(probe)} {direction} was not tested: probes get no answer")
     if probe.encrypted_loss == "large":
         return failed(
             NAME,
-            f"small encrypted packets pass {way}, but full-size ones get lost",
+            f"small encrypted packets pass {direction}, but full-size ones get lost",
             f"let IP fragments pass {between}, or create the network with a lower "
             "com.docker.network.driver.mtu",
             "mtu",
         )
     if probe.encrypted_loss:
         return _judge_loss(node, peer, probe, back or ProbeFacts())
-    return passed(NAME, f"full-size packets pass {way} as {_format(probe)}")
+    return passed(NAME, f"full-size packets pass {direction} as {_format(probe)}")
 
 
 def _judge_loss(node: str, peer: str, probe: ProbeFacts, back: ProbeFacts) -> Check:
-    way = f"from {node} to {peer}"
-    text = f"{_format(probe)} {way} gets lost, although unencrypted packets pass"
-    fix = f"allow IP protocol 50 {way}, on both hosts and in the firewalls between them"
+    direction = f"from {node} to {peer}"
+    text = f"{_format(probe)} {direction} gets lost, although unencrypted packets pass"
+    fix = f"allow IP protocol 50 {direction}, on both hosts and in the firewalls between them"
     if probe.encryption == "esp-in-udp":
-        fix = _OPEN_PORT.format(way)
+        fix = _OPEN_PORT.format(direction)
     for host, rules in ((peer, back.drops), (node, probe.drops)):
         if rules:
             return failed(NAME, f"{text}: on {host}, {rules[0]} drops it", fix, "esp-blocked")

@@ -1,6 +1,6 @@
 """Has the nodes send test packets and follow them, for ``swarm trace`` and the doctor.
 
-The nodes first watch the namespaces on the way, then send, and finally report what they have seen.
+The nodes first watch the namespaces on the path, then send, and finally report what they have seen.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from swarm.reports.packets import (
     WatchStep,
 )
 from swarmctl.diagnose.nodes import Nodes
-from swarmctl.diagnose.paths.packets import Journey, Outcome, Seen, Stop
+from swarmctl.diagnose.paths.packets import Hop, Journey, Outcome, Seen
 
 ANSWER_SECONDS: Final = 1.5
 """How long a sender waits for the answer to a test packet."""
@@ -39,7 +39,7 @@ PAUSES: Final = (0.05, 0.25, 1.0, 2.0)
 They outlast a neighbour lookup, so that no delayed packet arrives after the watch has ended.
 """
 
-_NOT_WATCHED: Final = "the way was not watched"
+_NOT_WATCHED: Final = "the path was not watched"
 
 _Key = tuple[str, Namespace]
 
@@ -47,7 +47,7 @@ _Key = tuple[str, Namespace]
 def follow(nodes: Nodes, journeys: Sequence[Journey], *, is_thorough: bool) -> list[Outcome]:
     """Send the packets, and return the outcomes in their order.
 
-    Unless ``is_thorough``, only the stops that a packet requires are watched. That is quicker, but
+    Unless ``is_thorough``, only the hops that a packet requires are watched. That is quicker, but
     does not show where a packet ends.
     """
     outcomes = []
@@ -90,15 +90,15 @@ class _Run:
     def _namespaces_to_watch(self) -> dict[str, dict[Namespace, WatchedNamespace]]:
         wanted: dict[str, dict[Namespace, WatchedNamespace]] = defaultdict(dict)
         for token, journey in self._journeys.items():
-            for stop in journey.way if self._is_thorough else journey.watched:
-                on_node = wanted[stop.node_id]
-                watched = on_node.get(stop.namespace, WatchedNamespace(namespace=stop.namespace))
-                if journey.steering and journey.steering[0] == stop:
+            for hop in journey.path if self._is_thorough else journey.watched:
+                on_node = wanted[hop.node_id]
+                watched = on_node.get(hop.namespace, WatchedNamespace(namespace=hop.namespace))
+                if journey.steering and journey.steering[0] == hop:
                     backend = replace(journey.steering[1], token=token)
                     watched = replace(watched, steered=(*watched.steered, backend))
-                if journey.hold == stop:
+                if journey.hold == hop:
                     watched = replace(watched, held=(*watched.held, token))
-                on_node[stop.namespace] = watched
+                on_node[hop.namespace] = watched
         return wanted
 
     def _watch(self, step: WatchStep) -> None:
@@ -126,7 +126,7 @@ class _Run:
             if reason := self._why_unwatched(journey.watched):
                 self._unsent[token] = reason
             else:
-                packets[journey.way[0].node_id].append(replace(journey.packet, token=token))
+                packets[journey.path[0].node_id].append(replace(journey.packet, token=token))
         questions = {
             node_id: Question(send=SendQuestion(packets=tuple(own), seconds=ANSWER_SECONDS))
             for node_id, own in packets.items()
@@ -141,11 +141,9 @@ class _Run:
                 if reply.error and not reply.has_no_route:
                     self._unsent[token] = f"{answer.node}: {reply.error}"
 
-    def _why_unwatched(self, stops: Iterable[Stop]) -> str:
+    def _why_unwatched(self, hops: Iterable[Hop]) -> str:
         reasons = (
-            f"{stop.node}: {self._unwatched[stop.key]}"
-            for stop in stops
-            if stop.key in self._unwatched
+            f"{hop.node}: {self._unwatched[hop.key]}" for hop in hops if hop.key in self._unwatched
         )
         return next(reasons, "")
 
@@ -158,12 +156,12 @@ class _Run:
 
     def _outcome(self, token: int) -> Outcome:
         journey = self._journeys[token]
-        blind_spot = self._why_unwatched(journey.way) if self._is_thorough else _NOT_WATCHED
+        blind_spot = self._why_unwatched(journey.path) if self._is_thorough else _NOT_WATCHED
         return Outcome(
             journey=journey,
             answer=self._replies.get(token, ReplyFacts()),
-            there=_seen(self._sightings, journey.way, token, is_reply=False),
-            back=_seen(self._sightings, reversed(journey.way), token, is_reply=True),
+            there=_seen(self._sightings, journey.path, token, is_reply=False),
+            back=_seen(self._sightings, reversed(journey.path), token, is_reply=True),
             untested=self._unsent.get(token) or self._why_unwatched(journey.watched),
             blind_spot=blind_spot,
         )
@@ -171,10 +169,10 @@ class _Run:
 
 def _seen(
     sightings: Mapping[tuple[_Key, int, bool], Sighting],
-    stops: Iterable[Stop],
+    hops: Iterable[Hop],
     token: int,
     *,
     is_reply: bool,
 ) -> list[Seen]:
-    found = ((stop, sightings.get((stop.key, token, is_reply))) for stop in stops)
-    return [Seen(stop, sighting) for stop, sighting in found if sighting is not None]
+    found = ((hop, sightings.get((hop.key, token, is_reply))) for hop in hops)
+    return [Seen(hop, sighting) for hop, sighting in found if sighting is not None]

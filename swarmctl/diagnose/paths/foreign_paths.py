@@ -26,7 +26,7 @@ TIMEOUT: Final = 8.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Way:
+class ForeignPath:
     """How a container's packets get to an address that no manager has assigned.
 
     Attributes:
@@ -105,7 +105,7 @@ def ask_foreign(nodes: Nodes, question: ForeignQuestion, *node_ids: str) -> list
     return [Report(answer.node, facts) for answer in answers for facts in answer.facts.foreign]
 
 
-def find_way(nodes: Nodes, sources: Sequence[Located], address: str) -> Way | None:
+def find_path(nodes: Nodes, sources: Sequence[Located], address: str) -> ForeignPath | None:
     """Find out whether a source's packets to an address depend on something that was added."""
     first = sources[0]
     own = {
@@ -127,7 +127,9 @@ def find_way(nodes: Nodes, sources: Sequence[Located], address: str) -> Way | No
         is_on_segment = facts.bridged and _is_in(address, facts.subnets)
         if facts.network_id in own and (reports or is_on_segment):
             source = own[facts.network_id]
-            return Way(source=source, is_bridged=facts.bridged, reports=reports, limit=nodes.limit)
+            return ForeignPath(
+                source=source, is_bridged=facts.bridged, reports=reports, limit=nodes.limit
+            )
     return None
 
 

@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from swarm.reports.facts import ListenerFacts
-from swarm.reports.packets import Namespace, Packet, ReplyFacts, RoutingFault, Sighting, Station
+from swarm.reports.packets import Hook, Namespace, Packet, ReplyFacts, RoutingFault, Sighting
 
 OWN_TABLES: Final = "overswarm"
 """Name prefix of the agent's nftables tables."""
@@ -23,18 +23,18 @@ _ALLOWLISTS: Final = "overswarm-clients"
 _POLICIES: Final = "overswarm-policy"
 
 _FILTERS: Final[dict[str, str]] = {
-    Station.ARRIVED: "prerouting",
-    Station.INPUT: "input",
-    Station.FORWARD: "forward",
-    Station.SENT: "output",
-    Station.LEAVING: "postrouting",
+    Hook.ARRIVED: "prerouting",
+    Hook.INPUT: "input",
+    Hook.FORWARD: "forward",
+    Hook.SENT: "output",
+    Hook.LEAVING: "postrouting",
 }
-"""The netfilter hook whose chains follow each of these stations."""
+"""The name of the netfilter hook that begins at each of these points."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stop:
-    """A network namespace on a packet's way. ``name`` is that of its container or network."""
+class Hop:
+    """A network namespace on a packet's path. ``name`` is that of its container or network."""
 
     node_id: str
     node: str
@@ -56,44 +56,42 @@ class Stop:
         return f"on {self}" if self.namespace.is_host else f"in {self}"
 
 
-def host_stop(node_id: str, node: str) -> Stop:
-    return Stop(node_id=node_id, node=node, namespace=Namespace())
+def host_hop(node_id: str, node: str) -> Hop:
+    return Hop(node_id=node_id, node=node, namespace=Namespace())
 
 
-def router_stop(node_id: str, node: str, network_id: str, network: str) -> Stop:
-    return Stop(
-        node_id=node_id, node=node, namespace=Namespace(network_id=network_id), name=network
-    )
+def router_hop(node_id: str, node: str, network_id: str, network: str) -> Hop:
+    return Hop(node_id=node_id, node=node, namespace=Namespace(network_id=network_id), name=network)
 
 
-def container_stop(node_id: str, node: str, container_id: str, name: str) -> Stop:
+def container_hop(node_id: str, node: str, container_id: str, name: str) -> Hop:
     namespace = Namespace(container_id=container_id)
-    return Stop(node_id=node_id, node=node, namespace=namespace, name=name)
+    return Hop(node_id=node_id, node=node, namespace=namespace, name=name)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Journey:
-    """A test packet, and the way that it should take.
+    """A test packet, and the path that it should take.
 
     Attributes:
-        packet: the packet, without a token. The first stop sends it.
-        way: the stops in the packet's order, each once. A load balancer may choose among them.
-        ends: those stops that may receive it.
-        watched: the stops that must be watched, or else it must not be sent.
+        packet: the packet, without a token. The first hop sends it.
+        path: the hops in the packet's order, each once. A load balancer may choose among them.
+        ends: those hops that may receive it.
+        watched: the hops that must be watched, or else it must not be sent.
         steering: an ingress router, and the backend to which that must send it.
-        hold: the stop which it must not leave.
+        hold: the hop which it must not leave.
     """
 
     packet: Packet
-    way: tuple[Stop, ...]
-    ends: tuple[Stop, ...] = ()
-    watched: tuple[Stop, ...] = ()
-    steering: tuple[Stop, Packet] | None = None
-    hold: Stop | None = None
+    path: tuple[Hop, ...]
+    ends: tuple[Hop, ...] = ()
+    watched: tuple[Hop, ...] = ()
+    steering: tuple[Hop, Packet] | None = None
+    hold: Hop | None = None
 
 
 class Seen(NamedTuple):
-    stop: Stop
+    hop: Hop
     sighting: Sighting
 
 
@@ -105,7 +103,7 @@ class Outcome:
         answer: what its sender reports.
         there, back: the sightings of the packet and of its answer, each in their order.
         untested: why it was not sent.
-        blind_spot: why the sightings are incomplete. Empty if the whole way was watched.
+        blind_spot: why the sightings are incomplete. Empty if the whole path was watched.
     """
 
     journey: Journey
@@ -117,15 +115,15 @@ class Outcome:
 
     @property
     def arrival(self) -> Seen | None:
-        """The sighting at which the packet has reached the end of its way, if it has."""
+        """The sighting at which the packet has reached the end of its path, if it has."""
         if not self.there:
             return None
-        stop, sighting = last = self.there[-1]
-        if stop == self.journey.hold:
-            return last if sighting.station == Station.LEFT else None
-        is_passed_on = bool(stop.namespace.container_id) and sighting.station == Station.FORWARDED
-        has_arrived = sighting.station == Station.DELIVERED or is_passed_on
-        return last if has_arrived and stop in self.journey.ends else None
+        hop, sighting = last = self.there[-1]
+        if hop == self.journey.hold:
+            return last if sighting.hook == Hook.LEFT else None
+        is_passed_on = bool(hop.namespace.container_id) and sighting.hook == Hook.FORWARDED
+        has_arrived = sighting.hook == Hook.DELIVERED or is_passed_on
+        return last if has_arrived and hop in self.journey.ends else None
 
 
 class Cause(Enum):
@@ -140,7 +138,7 @@ class Cause(Enum):
     WRONG_ADDRESS = auto()
     """The server listens, but not on the packet's destination."""
     IN_TRANSIT = auto()
-    """It has left one stop, and not arrived at the next."""
+    """It has left one hop, and not arrived at the next."""
     UNKNOWN = auto()
 
 
@@ -149,13 +147,13 @@ class Ending:
     """The last place that a packet or its answer has reached.
 
     Attributes:
-        stop: that place.
+        hop: that place.
         text: a clause that says what happens there.
         fix: the remedy, or that the cause is unknown.
         may_select: the firewall that drops the packet may admit other clients.
     """
 
-    stop: Stop
+    hop: Hop
     cause: Cause
     text: str
     fix: str = UNKNOWN
@@ -178,59 +176,59 @@ _FAULTS: Final = {
 
 def find_ending(outcome: Outcome, listeners: Sequence[ListenerFacts] = ()) -> Ending:
     """Explain a packet that has not been accepted. ``listeners`` are those at its arrival."""
-    way = outcome.journey.way
+    path = outcome.journey.path
     if not outcome.there:
-        text = f"{way[0]} cannot send the packets"
+        text = f"{path[0]} cannot send the packets"
         if outcome.answer.has_no_route:
-            text = f"{way[0]} has no route for the packets ({outcome.answer.error})"
-            return Ending(stop=way[0], cause=Cause.ROUTING, text=text, fix=_routing_fix(way[0]))
-        return Ending(stop=way[0], cause=Cause.UNKNOWN, text=text)
+            text = f"{path[0]} has no route for the packets ({outcome.answer.error})"
+            return Ending(hop=path[0], cause=Cause.ROUTING, text=text, fix=_routing_fix(path[0]))
+        return Ending(hop=path[0], cause=Cause.UNKNOWN, text=text)
     arrival = outcome.arrival
     if arrival is None:
         return explain(outcome.there[-1], "packets")
-    stop, request = arrival
+    hop, request = arrival
     protocol = outcome.journey.packet.protocol
-    if request.station == Station.DELIVERED and protocol != "icmp":
-        ending = judge_listeners(stop, listeners, protocol, request.destination, request.port)
+    if request.hook == Hook.DELIVERED and protocol != "icmp":
+        ending = judge_listeners(hop, listeners, protocol, request.destination, request.port)
         if ending is not None:
             return ending
     if (ending := misrouted_reply(arrival, outcome.back)) is not None:
         return ending
     if not outcome.back:
         return Ending(
-            stop=stop, cause=Cause.UNKNOWN, text=f"the packets reach {stop}, which does not answer"
+            hop=hop, cause=Cause.UNKNOWN, text=f"the packets reach {hop}, which does not answer"
         )
     last = outcome.back[-1]
-    if last.stop == way[0] and last.sighting.station == Station.DELIVERED:
-        text = f"the packets reach {stop}, which refuses them although a server listens"
-        return Ending(stop=stop, cause=Cause.UNKNOWN, text=text)
+    if last.hop == path[0] and last.sighting.hook == Hook.DELIVERED:
+        text = f"the packets reach {hop}, which refuses them although a server listens"
+        return Ending(hop=hop, cause=Cause.UNKNOWN, text=text)
     return explain(last, "replies")
 
 
 def judge_listeners(
-    stop: Stop, listeners: Sequence[ListenerFacts], protocol: str, address: str, port: int
+    hop: Hop, listeners: Sequence[ListenerFacts], protocol: str, address: str, port: int
 ) -> Ending | None:
     """Return why no socket takes the packets to an address and port, or None if one does."""
     on_port = [sock for sock in listeners if (sock.protocol, sock.port) == (protocol, port)]
     if any(accepts(sock, address) for sock in on_port):
         return None
     if not on_port:
-        return no_server(stop, listeners, protocol, port)
+        return no_server(hop, listeners, protocol, port)
     bound = " and ".join(sorted({sock.address for sock in on_port}))
     return Ending(
-        stop=stop,
+        hop=hop,
         cause=Cause.WRONG_ADDRESS,
-        text=f"the server {stop.within} listens on port {port}/{protocol} only at {bound}",
+        text=f"the server {hop.within} listens on port {port}/{protocol} only at {bound}",
         fix="configure it to listen on " + ("::" if ":" in address else "0.0.0.0"),
     )
 
 
-def no_server(stop: Stop, listeners: Sequence[ListenerFacts], protocol: str, port: int) -> Ending:
-    text = f"nothing {stop.within} listens on port {port}/{protocol}"
+def no_server(hop: Hop, listeners: Sequence[ListenerFacts], protocol: str, port: int) -> Ending:
+    text = f"nothing {hop.within} listens on port {port}/{protocol}"
     if listeners:
         text += f", only on {listed_ports(listeners)}"
     fix = "unless that is intended, correct the port, or look for the reason in the task's log"
-    return Ending(stop=stop, cause=Cause.NO_SERVER, text=text, fix=fix)
+    return Ending(hop=hop, cause=Cause.NO_SERVER, text=text, fix=fix)
 
 
 def accepts(sock: ListenerFacts, address: str) -> bool:
@@ -251,83 +249,83 @@ def listed_ports(listeners: Sequence[ListenerFacts]) -> str:
 
 def misrouted_reply(arrival: Seen, back: Sequence[Seen]) -> Ending | None:
     """Return an ending if a container does not answer through the interface of the request."""
-    stop, request = arrival
-    if not stop.namespace.container_id:
+    hop, request = arrival
+    if not hop.namespace.container_id:
         return None
-    leaving = [seen.sighting for seen in back if seen.stop == stop]
-    if leaving and leaving[0].station != Station.LEFT:
+    leaving = [seen.sighting for seen in back if seen.hop == hop]
+    if leaving and leaving[0].hook != Hook.LEFT:
         return None
     interface = leaving[0].leaving_on if leaving else request.reply_on
     if interface == request.arrived_on:
         return None
-    text = f"the packets reach {stop} through {request.arrived_on}, but "
+    text = f"the packets reach {hop} through {request.arrived_on}, but "
     text += f"its replies leave through {interface}" if interface else "it has no route for replies"
-    return Ending(stop=stop, cause=Cause.ROUTING, text=text, fix=_routing_fix(stop))
+    return Ending(hop=hop, cause=Cause.ROUTING, text=text, fix=_routing_fix(hop))
 
 
 def explain(last: Seen, what: str) -> Ending:
     """Explain the last sighting of ``what``, which is "packets" or "replies"."""
-    stop, sighting = last
-    end = f"the {what} end {stop.within}"
+    hop, sighting = last
+    end = f"the {what} end {hop.within}"
     if sighting.drop:
         return _explain_drop(last, f"{end}, where {sighting.drop} drops them")
-    if sighting.station in _FILTERS:
-        hook = _FILTERS[sighting.station]
+    if sighting.hook in _FILTERS:
+        hook = _FILTERS[sighting.hook]
         return Ending(
-            stop=stop,
+            hop=hop,
             cause=Cause.FIREWALL,
             text=f"{end}, where a filter outside nftables drops them in the hook {hook}",
-            fix=f"the rule is unknown; look for it with 'iptables-legacy-save' {stop.within}",
+            fix=f"the rule is unknown; look for it with 'iptables-legacy-save' {hop.within}",
             may_select=True,
         )
-    if sighting.station == Station.ROUTING:
+    if sighting.hook == Hook.ROUTING:
         return _explain_routing(last, end)
-    if sighting.station == Station.DELIVERED:
-        return Ending(stop=stop, cause=Cause.UNKNOWN, text=f"{end}, which does not pass them on")
-    if sighting.station == Station.LEFT:
-        text = f"the {what} are last seen leaving {stop} through {sighting.leaving_on}"
-        return Ending(stop=stop, cause=Cause.IN_TRANSIT, text=text)
-    return Ending(stop=stop, cause=Cause.UNKNOWN, text=end)
+    if sighting.hook == Hook.DELIVERED:
+        return Ending(hop=hop, cause=Cause.UNKNOWN, text=f"{end}, which does not pass them on")
+    if sighting.hook == Hook.LEFT:
+        text = f"the {what} are last seen leaving {hop} through {sighting.leaving_on}"
+        return Ending(hop=hop, cause=Cause.IN_TRANSIT, text=text)
+    return Ending(hop=hop, cause=Cause.UNKNOWN, text=end)
 
 
 def _explain_drop(last: Seen, text: str) -> Ending:
-    stop, sighting = last
+    hop, sighting = last
     if not sighting.drop_table.startswith(OWN_TABLES):
         return Ending(
-            stop=stop,
+            hop=hop,
             cause=Cause.FIREWALL,
             text=text,
-            fix=f"unless that is intended, accept them {stop.within} before they are dropped",
+            fix=f"unless that is intended, accept them {hop.within} before they are dropped",
             may_select=sighting.drop_may_select,
         )
     causes = {_ALLOWLISTS: Cause.ALLOWLIST, _POLICIES: Cause.POLICY}
     return Ending(
-        stop=stop,
+        hop=hop,
         cause=causes.get(sighting.drop_table, Cause.UNKNOWN),
         text=text,
-        fix=f"{UNKNOWN}. The table is the daemon's; see 'journalctl -u swarm' on {stop.node}",
+        fix=f"{UNKNOWN}. The table is the daemon's; see 'journalctl -u swarm' on {hop.node}",
     )
 
 
 def _explain_routing(last: Seen, end: str) -> Ending:
-    stop, sighting = last
+    hop, sighting = last
     interface = sighting.arrived_on
     if sighting.routing_fault == RoutingFault.FORWARDING_OFF:
         text = f"{end}, which does not forward packets from {interface}"
         setting = f"net/ipv4/conf/{interface}/forwarding"
         if ":" in sighting.source:
             setting = "net/ipv6/conf/all/forwarding"
-        fix = f"run {stop.within}: sysctl -w {setting}=1"
+        fix = f"run {hop.within}: sysctl -w {setting}=1"
     elif sighting.routing_fault == RoutingFault.REVERSE_PATH:
         text = f"{end}, whose reverse path filter drops them on {interface}"
-        fix = f"{_routing_fix(stop)}, so that the way back leads through {interface}"
+        fix = f"{_routing_fix(hop)}, so that the path back leads through {interface}"
     elif sighting.routing_fault == RoutingFault.NO_ROUTE:
         text = f"{end}, where a route or routing rule discards them"
-        fix = _routing_fix(stop)
+        fix = _routing_fix(hop)
     else:
-        return Ending(stop=stop, cause=Cause.UNKNOWN, text=f"{end}, which does not route them")
-    return Ending(stop=stop, cause=Cause.ROUTING, text=text, fix=fix)
+        return Ending(hop=hop, cause=Cause.UNKNOWN, text=f"{end}, which does not route them")
+    return Ending(hop=hop, cause=Cause.ROUTING, text=text, fix=fix)
 
 
-def _routing_fix(stop: Stop) -> str:
-    return f"correct the routing {stop.within}, which 'ip rule' and 'ip route show table all' show"
+def _routing_fix(hop: Hop) -> str:
+    return f"correct the routing {hop.within}, which 'ip rule' and 'ip route show table all' show"

@@ -116,7 +116,7 @@ def is_loopback(sock: ListenerFacts) -> bool:
 
 
 def _judge_reach(task: SurveyedTask) -> Iterator[Result]:
-    """Yield a result for each way to a task that gets no test packet."""
+    """Yield a result for each path to a task that gets no test packet."""
     facts = task.facts
     if facts.is_on_host and not facts.ports:
         subject = _subject(task, Topic.PUBLISHED, "host")

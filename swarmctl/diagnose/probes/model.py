@@ -10,7 +10,7 @@ from typing import NamedTuple
 from swarm.reports.facts import ClientFacts, EndpointFacts, SurveyFacts, TaskFacts
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.paths.names import Located
-from swarmctl.diagnose.paths.packets import Journey, Stop, container_stop, host_stop, router_stop
+from swarmctl.diagnose.paths.packets import Hop, Journey, container_hop, host_hop, router_hop
 
 
 class Topic(StrEnum):
@@ -33,11 +33,11 @@ class SurveyedNode:
     facts: SurveyFacts = field(compare=False)
 
     @property
-    def host(self) -> Stop:
-        return host_stop(self.id, self.name)
+    def host(self) -> Hop:
+        return host_hop(self.id, self.name)
 
-    def router(self, endpoint: EndpointFacts) -> Stop:
-        return router_stop(self.id, self.name, endpoint.network_id, endpoint.network)
+    def router(self, endpoint: EndpointFacts) -> Hop:
+        return router_hop(self.id, self.name, endpoint.network_id, endpoint.network)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,12 +49,10 @@ class SurveyedTask:
         return hash(self.facts.id)
 
     @property
-    def stop(self) -> Stop:
+    def hop(self) -> Hop:
         if self.facts.is_on_host:
             return self.node.host
-        return container_stop(
-            self.node.id, self.node.name, self.facts.container_id, self.facts.name
-        )
+        return container_hop(self.node.id, self.node.name, self.facts.container_id, self.facts.name)
 
     def has(self, address: str) -> bool:
         return any(address in it.endpoint.addresses for it in self.facts.endpoints)
@@ -98,7 +96,7 @@ class Probe:
 
     Attributes:
         title: what does not answer if it fails.
-        tasks: the tasks that it may reach, by their stop.
+        tasks: the tasks that it may reach, by their hop.
         entry: the node at whose published port it is aimed.
         balancer: the router that has to see it, or else another program has answered.
         ends: the client and the server on an overlay network.
@@ -107,9 +105,9 @@ class Probe:
     subject: Subject
     title: str
     journey: Journey
-    tasks: Mapping[Stop, SurveyedTask]
+    tasks: Mapping[Hop, SurveyedTask]
     entry: SurveyedNode | None = None
-    balancer: Stop | None = None
+    balancer: Hop | None = None
     ends: tuple[Located, Located] | None = None
 
 

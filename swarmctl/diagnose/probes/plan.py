@@ -19,12 +19,12 @@ from swarm.settings import allowlists
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.paths.names import Located
 from swarmctl.diagnose.paths.packets import (
+    Hop,
     Journey,
-    Stop,
     accepts,
-    container_stop,
+    container_hop,
     no_server,
-    router_stop,
+    router_hop,
 )
 from swarmctl.diagnose.probes.model import (
     Client,
@@ -49,8 +49,8 @@ Planned: TypeAlias = Probe | Result
 """A test packet, or the result of a test that needs or allows none."""
 
 
-def _way(*stops: Stop) -> tuple[Stop, ...]:
-    return tuple({stop.key: stop for stop in stops}.values())
+def _path(*hops: Hop) -> tuple[Hop, ...]:
+    return tuple({hop.key: hop for hop in hops}.values())
 
 
 def _needs_guard(task: SurveyedTask, protocol: str) -> bool:
@@ -87,11 +87,11 @@ def plan_way_out(task: SurveyedTask) -> Iterator[Probe]:
         title=str(task),
         journey=Journey(
             packet=packet,
-            way=(task.stop, host),
+            path=(task.hop, host),
             watched=(host,) if is_held else (),
             hold=host if is_held else None,
         ),
-        tasks={task.stop: task},
+        tasks={task.hop: task},
     )
 
 
@@ -123,9 +123,9 @@ def plan_overlay(
 ) -> Iterator[Planned]:
     """Yield a packet to each server that has a client, and one to each virtual address."""
     servers = list(servers)
-    replicas: dict[tuple[str, str], dict[Stop, Server]] = defaultdict(dict)
+    replicas: dict[tuple[str, str], dict[Hop, Server]] = defaultdict(dict)
     for server in servers:
-        replicas[server.task.facts.service, server.endpoint.network_id][server.task.stop] = server
+        replicas[server.task.facts.service, server.endpoint.network_id][server.task.hop] = server
     reached = {(it.task.facts.id, it.endpoint.network_id) for it in clients}
     closed = {(it.task.facts.id, it.endpoint.network_id) for it in refused}
     virtual: dict[Subject, Probe] = {}
@@ -151,11 +151,11 @@ def plan_overlay(
     yield from virtual.values()
 
 
-def _client_stop(client: Client) -> tuple[Stop, EndpointFacts]:
+def _client_hop(client: Client) -> tuple[Hop, EndpointFacts]:
     endpoint = client.facts.endpoint or EndpointFacts()
     name = endpoint.container.rpartition(".")[0] if endpoint.service else endpoint.container
     node = client.node
-    return container_stop(
+    return container_hop(
         node.id, node.name, endpoint.container_id, name or endpoint.service
     ), endpoint
 
@@ -168,11 +168,11 @@ def _where(server: Server) -> str:
 
 def _to_task(server: Server, client: Client) -> Probe:
     task = server.task
-    start, source = _client_stop(client)
-    routers = _way(client.node.router(source), task.node.router(server.endpoint))
+    start, source = _client_hop(client)
+    routers = _path(client.node.router(source), task.node.router(server.endpoint))
     watched = routers if client.facts.has_policy else ()
     if _needs_guard(task, server.protocol):
-        watched += (task.stop,)
+        watched += (task.hop,)
     packet = Packet(
         container_id=source.container_id,
         protocol=server.protocol,
@@ -183,9 +183,9 @@ def _to_task(server: Server, client: Client) -> Probe:
         subject=Subject(Topic.OVERLAY, task.facts.service, task.facts.id, _where(server)),
         title=f"{task} ({_where(server)})",
         journey=Journey(
-            packet=packet, way=(start, *routers, task.stop), ends=(task.stop,), watched=watched
+            packet=packet, path=(start, *routers, task.hop), ends=(task.hop,), watched=watched
         ),
-        tasks={task.stop: task},
+        tasks={task.hop: task},
         ends=(
             Located(node=client.node.name, node_id=client.node.id, endpoint=source),
             Located(node=task.node.name, node_id=task.node.id, endpoint=server.endpoint),
@@ -212,7 +212,7 @@ def _judge_announcement(server: Server, client: Client) -> Iterator[Result]:
 def _to_service(server: Server, client: Client, replicas: Iterable[Server]) -> Probe | None:
     """Return a packet to a service's virtual address, if there is a harmless one."""
     facts = server.task.facts
-    start, source = _client_stop(client)
+    start, source = _client_hop(client)
     is_ipv6 = ":" in server.address
     address = next((it for it in server.endpoint.virtual_ips if (":" in it) == is_ipv6), "")
     # The load balancer could choose a task that is not watched, or the client itself.
@@ -221,9 +221,9 @@ def _to_service(server: Server, client: Client, replicas: Iterable[Server]) -> P
     if server.protocol == "icmp" or (server.protocol == "udp" and client.facts.has_policy):
         return None
     protocol, port = ("tcp", server.port) if server.protocol == "tcp" else ("icmp", 0)
-    tasks = {it.task.stop: it.task for it in replicas}
+    tasks = {it.task.hop: it.task for it in replicas}
     remote = (task.node.router(server.endpoint) for task in tasks.values())
-    routers = _way(client.node.router(source), *remote)
+    routers = _path(client.node.router(source), *remote)
     network = server.endpoint.network
     return Probe(
         subject=Subject(Topic.OVERLAY, facts.service, "", f"{network} {address}"),
@@ -232,7 +232,7 @@ def _to_service(server: Server, client: Client, replicas: Iterable[Server]) -> P
             packet=Packet(
                 container_id=source.container_id, protocol=protocol, address=address, port=port
             ),
-            way=(start, *routers, *tasks),
+            path=(start, *routers, *tasks),
             ends=tuple(tasks),
             watched=routers if client.facts.has_policy else (),
         ),
@@ -289,8 +289,8 @@ def _not_from_outside(service: str, reason: str) -> Result:
     return untested(subject, "the ports of {} from outside their node", reason)
 
 
-def _ingress_router(node: SurveyedNode) -> Stop:
-    return router_stop(node.id, node.name, node.facts.ingress_id, "ingress")
+def _ingress_router(node: SurveyedNode) -> Hop:
+    return router_hop(node.id, node.name, node.facts.ingress_id, "ingress")
 
 
 def plan_ports(task: SurveyedTask, nodes: Sequence[SurveyedNode]) -> Iterator[Planned]:
@@ -322,7 +322,7 @@ def _without_packet(
         return None
     listeners = task.facts.listeners
     if not any((it.protocol, it.port) == (port.protocol, port.target) for it in listeners):
-        ending = no_server(task.stop, listeners, port.protocol, port.target)
+        ending = no_server(task.hop, listeners, port.protocol, port.target)
         return judge_ending(subject, title, ending, task)
     if port.protocol == "sctp":
         return untested(subject, "{}", "there are no test packets for SCTP", title)
@@ -346,9 +346,9 @@ def _through_mesh(
         yield untested(subject, "{}", "no node has it", _title(task.facts.service, port))
         return
     router = _ingress_router(entry)
-    watched: tuple[Stop, ...] = (router,)
+    watched: tuple[Hop, ...] = (router,)
     if _needs_guard(task, port.protocol):
-        watched += (entry.host, task.stop)
+        watched += (entry.host, task.hop)
     backend = Packet(protocol=port.protocol, address=endpoint.addresses[0], port=port.target)
     yield Probe(
         subject=subject,
@@ -357,12 +357,12 @@ def _through_mesh(
             packet=Packet(
                 protocol=port.protocol, address=_own_address(entry, port), port=port.published
             ),
-            way=_way(entry.host, router, _ingress_router(task.node), task.stop),
-            ends=(task.stop,),
+            path=_path(entry.host, router, _ingress_router(task.node), task.hop),
+            ends=(task.hop,),
             watched=watched,
             steering=(router, backend),
         ),
-        tasks={task.stop: task},
+        tasks={task.hop: task},
         entry=entry,
         balancer=router,
     )
@@ -390,11 +390,11 @@ def _to_host_port(
             title=title,
             journey=Journey(
                 packet=Packet(protocol=port.protocol, address=address, port=port.published),
-                way=_way(sender.host, node.host, task.stop),
-                ends=(task.stop,),
-                watched=_way(node.host, task.stop) if _needs_guard(task, port.protocol) else (),
+                path=_path(sender.host, node.host, task.hop),
+                ends=(task.hop,),
+                watched=_path(node.host, task.hop) if _needs_guard(task, port.protocol) else (),
             ),
-            tasks={task.stop: task},
+            tasks={task.hop: task},
             entry=node,
         )
 
@@ -437,21 +437,21 @@ def plan_entrance(entrance: Entrance, nodes: Sequence[SurveyedNode]) -> Iterator
     else:
         sender, address = client, entry.address
     balancer = (_ingress_router(entry),) if entry.facts.ingress_id else ()
-    way = _way(sender.host, entry.host, *balancer)
-    by_stop = {task.stop: task for task in tasks}
+    path = _path(sender.host, entry.host, *balancer)
+    by_hop = {task.hop: task for task in tasks}
     packet = Packet(protocol=port.protocol, address=address, port=port.published)
     if any(_needs_guard(task, port.protocol) for task in tasks):
         # The load balancer could choose a task that is not watched.
         hold = next(iter(balancer), None)
-        journey = Journey(packet=packet, way=way, watched=(entry.host, *balancer), hold=hold)
+        journey = Journey(packet=packet, path=path, watched=(entry.host, *balancer), hold=hold)
     else:
-        way = _way(*way, *(_ingress_router(task.node) for task in tasks), *by_stop)
-        journey = Journey(packet=packet, way=way, ends=tuple(by_stop), watched=balancer)
+        path = _path(*path, *(_ingress_router(task.node) for task in tasks), *by_hop)
+        journey = Journey(packet=packet, path=path, ends=tuple(by_hop), watched=balancer)
     yield Probe(
         subject=entrance.subject,
         title=_title(service, port),
         journey=journey,
-        tasks=by_stop,
+        tasks=by_hop,
         entry=entry,
         balancer=next(iter(balancer), None),
     )

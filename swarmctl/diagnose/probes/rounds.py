@@ -1,7 +1,7 @@
 """Tests services in rounds, and reports only the problems that persist.
 
 The first round is quick. The later ones repeat what has failed, with a new survey, so a task that
-was starting or stopping raises no alarm. They also follow the packets along their whole way.
+was starting or stopping raises no alarm. They also follow the packets along their whole path.
 """
 
 from __future__ import annotations
@@ -229,7 +229,7 @@ class _Tester:
         if ending.cause not in {Cause.IN_TRANSIT, Cause.ROUTING, Cause.UNKNOWN}:
             return None
         pair = verdicts.nodes_on_path(probe, outcome)
-        is_in_overlay = ending.stop.namespace.network_id or (
+        is_in_overlay = ending.hop.namespace.network_id or (
             probe.ends and ending.cause is Cause.IN_TRANSIT
         )
         if pair is None or not is_in_overlay:

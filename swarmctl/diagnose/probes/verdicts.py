@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from swarm.reports.packets import Reply, Station
+from swarm.reports.packets import Hook, Reply
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.paths.packets import (
     UNKNOWN,
@@ -36,18 +36,18 @@ def has_passed(probe: Probe, outcome: Outcome) -> bool:
         return arrival is not None and arrival.sighting.is_translated
     if journey.hold is not None:
         return arrival is not None
-    is_passed_on = arrival is not None and arrival.sighting.station == Station.FORWARDED
+    is_passed_on = arrival is not None and arrival.sighting.hook == Hook.FORWARDED
     if journey.packet.protocol == "tcp":
-        if probe.balancer is not None and all(it.stop != probe.balancer for it in outcome.there):
+        if probe.balancer is not None and all(it.hop != probe.balancer for it in outcome.there):
             return False
         return outcome.answer.reply == (Reply.REFUSED if is_passed_on else Reply.ACCEPTED)
     if journey.packet.protocol == "icmp":
         return is_passed_on or outcome.answer.reply == Reply.ACCEPTED
     if arrival is None or is_passed_on:
         return is_passed_on
-    stop, seen = arrival
-    listeners = probe.tasks[stop].facts.listeners
-    unheard = judge_listeners(stop, listeners, "udp", seen.destination, seen.port)
+    hop, seen = arrival
+    listeners = probe.tasks[hop].facts.listeners
+    unheard = judge_listeners(hop, listeners, "udp", seen.destination, seen.port)
     return unheard is None and misrouted_reply(arrival, ()) is None
 
 
@@ -56,12 +56,12 @@ def ending_of(probe: Probe, outcome: Outcome) -> Ending | None:
     if probe.subject.topic is Topic.OUTBOUND:
         return _outbound_ending(probe, outcome)
     arrival = outcome.arrival
-    task = probe.tasks.get(arrival.stop) if arrival else None
+    task = probe.tasks.get(arrival.hop) if arrival else None
     ending = find_ending(outcome, task.facts.listeners if task else ())
-    if probe.journey.packet.protocol == "icmp" and ending.stop in probe.tasks:
+    if probe.journey.packet.protocol == "icmp" and ending.hop in probe.tasks:
         # Nobody relies on a task's answers to pings. That they arrive is enough.
         return ending if ending.cause in {Cause.ROUTING, Cause.IN_TRANSIT} else None
-    if probe.entry is not None and ending.stop == probe.entry.host and arrival is None:
+    if probe.entry is not None and ending.hop == probe.entry.host and arrival is None:
         return _redirection(probe, outcome) or _at_entry(ending, outcome)
     return ending
 
@@ -71,15 +71,15 @@ def _redirection(probe: Probe, outcome: Outcome) -> Ending | None:
     if probe.balancer is not None or not probe.subject.task_id or not outcome.there:
         return None
     (task,) = probe.tasks.values()
-    stop, sighting = outcome.there[-1]
+    hop, sighting = outcome.there[-1]
     expected = {probe.journey.packet.address, *task.node.facts.addresses, *task.facts.addresses}
     if not task.facts.addresses or sighting.destination in expected:
         return None
     return Ending(
-        stop=stop,
+        hop=hop,
         cause=Cause.ROUTING,
-        text=f"NAT on {stop} sends the packets to {sighting.destination}, which is not the task",
-        fix=f"remove that rule, which 'iptables-save -t nat' or 'nft list ruleset' shows on {stop}",
+        text=f"NAT on {hop} sends the packets to {sighting.destination}, which is not the task",
+        fix=f"remove that rule, which 'iptables-save -t nat' or 'nft list ruleset' shows on {hop}",
     )
 
 
@@ -93,8 +93,8 @@ def _at_entry(ending: Ending, outcome: Outcome) -> Ending:
 
 
 def nodes_on_path(probe: Probe, outcome: Outcome) -> tuple[str, str] | None:
-    """Return the names of the nodes with the first router and the task on a packet's way."""
-    routers = [stop for stop in probe.journey.way if stop.namespace.network_id]
+    """Return the names of the nodes with the first router and the task on a packet's path."""
+    routers = [hop for hop in probe.journey.path if hop.namespace.network_id]
     destination = outcome.there[-1].sighting.destination if outcome.there else ""
     tasks = [it for it in probe.tasks.values() if probe.subject.task_id or it.has(destination)]
     return (routers[0].node, tasks[0].node.name) if routers and tasks else None
@@ -103,18 +103,18 @@ def nodes_on_path(probe: Probe, outcome: Outcome) -> tuple[str, str] | None:
 def _outbound_ending(probe: Probe, outcome: Outcome) -> Ending | None:
     if not outcome.there:
         return find_ending(outcome)
-    stop, sighting = last = outcome.there[-1]
-    if not stop.namespace.is_host or sighting.station != Station.LEFT:
+    hop, sighting = last = outcome.there[-1]
+    if not hop.namespace.is_host or sighting.hook != Hook.LEFT:
         return explain(last, "packets")
     if not sighting.is_translated:
         return Ending(
-            stop=stop,
+            hop=hop,
             cause=Cause.UNKNOWN if probe.journey.hold is None else Cause.FIREWALL,
-            text=f"the packets leave {stop} without masquerading, so no reply can return",
-            fix=f"unless your routers know the containers' subnet, restore the NAT rules of {stop}."
+            text=f"the packets leave {hop} without masquerading, so no reply can return",
+            fix=f"unless your routers know the containers' subnet, restore the NAT rules of {hop}."
             " Docker writes its own when it restarts",
         )
-    if not outcome.back or outcome.back[-1].sighting.station == Station.DELIVERED:
+    if not outcome.back or outcome.back[-1].sighting.hook == Hook.DELIVERED:
         return None  # They have left the host. What the other node does is not the subject.
     return explain(outcome.back[-1], "replies")
 
@@ -130,17 +130,17 @@ def judge(probe: Probe, outcome: Outcome, ending: Ending) -> Result:
         return untested(
             subject, "{}", "the load balancer has chosen a task that is not tested", probe.title
         )
-    is_inside_task = ending.stop in probe.tasks and not ending.stop.namespace.is_host
+    is_inside_task = ending.hop in probe.tasks and not ending.hop.namespace.is_host
     title = probe.title
     if probe.entry is not None and not is_inside_task:
         title += f" on {probe.entry.name}"
     destination = probe.journey.packet.address
     if subject.topic is Topic.OUTBOUND and probe.journey.hold is None:
         ending = replace(ending, text=f"{ending.text}, in a test towards {destination}")
-    result = judge_ending(subject, title, ending, probe.tasks.get(ending.stop))
+    result = judge_ending(subject, title, ending, probe.tasks.get(ending.hop))
     if _is_between_hosts(probe, outcome, ending):
         return replace(result, status=Status.WARNING, fix=_BETWEEN_NODES)
-    is_in_client = subject.topic is Topic.OVERLAY and ending.stop == probe.journey.way[0]
+    is_in_client = subject.topic is Topic.OVERLAY and ending.hop == probe.journey.path[0]
     if is_in_client and ending.cause in {Cause.FIREWALL, Cause.ROUTING}:
         return replace(result, status=Status.WARNING)  # It may not want to reach this server.
     return result
@@ -148,7 +148,7 @@ def judge(probe: Probe, outcome: Outcome, ending: Ending) -> Result:
 
 def _has_gone_elsewhere(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
     """Return whether a load balancer has sent the packet to a task that nobody has watched."""
-    if probe.subject.task_id or not ending.stop.namespace.network_id or outcome.arrival:
+    if probe.subject.task_id or not ending.hop.namespace.network_id or outcome.arrival:
         return False
     destination = outcome.there[-1].sighting.destination
     is_known = any(task.has(destination) for task in probe.tasks.values())
@@ -159,10 +159,10 @@ def _is_between_hosts(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
     """Return whether a packet or its answer is lost between the client's node and the port's."""
     if probe.entry is None or ending.cause is not Cause.IN_TRANSIT:
         return False
-    sender = probe.journey.way[0]
+    sender = probe.journey.path[0]
     if sender == probe.entry.host:
         return False
-    return ending.stop == (probe.entry.host if outcome.arrival else sender)
+    return ending.hop == (probe.entry.host if outcome.arrival else sender)
 
 
 def judge_ending(subject: Subject, title: str, ending: Ending, task: SurveyedTask | None) -> Result:
@@ -183,7 +183,7 @@ def _may_be_intended(subject: Subject, ending: Ending, task: SurveyedTask | None
     is_published = subject.topic is Topic.PUBLISHED
     if ending.cause is Cause.FIREWALL:
         # Nobody publishes a port that the task's own firewall closes to all clients.
-        return not (is_published and ending.stop.namespace.container_id) or ending.may_select
+        return not (is_published and ending.hop.namespace.container_id) or ending.may_select
     if subject.topic is Topic.OUTBOUND:
         return task is not None and task.facts.may_route
     return ending.cause is Cause.NO_SERVER

@@ -13,11 +13,11 @@ from swarm.linux.netns import in_netns
 from swarm.reports.packets import (
     MAX_PACKETS,
     TOKEN_BITS,
+    Hook,
     Namespace,
     Packet,
     Reply,
     SendQuestion,
-    Station,
     WatchedNamespace,
     WatchQuestion,
 )
@@ -87,7 +87,7 @@ async def test_a_sighting_names_the_rule_that_rejects_a_packet(box):
     sightings = (await following.read(RUN)).sightings
     await following.stop(RUN)
     (request,) = (it for it in sightings if not it.is_reply)
-    assert request.station == Station.INPUT
+    assert request.hook == Hook.INPUT
     assert request.drop.startswith("the rule 'tcp dport 80 reject with tcp reset' in chain c")
 
 

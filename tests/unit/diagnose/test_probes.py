@@ -16,7 +16,7 @@ from swarm.reports.facts import (
     TaskFacts,
     WayOut,
 )
-from swarm.reports.packets import Reply, ReplyFacts, RoutingFault, Sighting, Station
+from swarm.reports.packets import Hook, Reply, ReplyFacts, RoutingFault, Sighting
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.paths.packets import Outcome, Seen, accepts
 from swarmctl.diagnose.probes import plan, report, rounds, verdicts
@@ -95,7 +95,7 @@ def test_a_packet_that_could_do_harm_cannot_get_past_a_watch(protocol, may_route
     journeys = [it.journey for it in all_probes(tested) if it.journey.packet.protocol != "icmp"]
     assert len(journeys) == (4 if in_mesh else 3)
     for journey in journeys:
-        assert (journey.hold or tested.stop) in journey.watched
+        assert (journey.hold or tested.hop) in journey.watched
         assert journey.hold or journey.packet.address != "10.0.1.2"
         assert journey.hold or journey.steering or not in_mesh or journey.packet.container_id
 
@@ -110,7 +110,7 @@ def test_the_routers_of_a_network_with_a_policy_are_always_watched():
     probes = all_probes(task(ports=()), client=client)
     assert len(probes) == 2
     for probe in probes:
-        assert probe.journey.watched == probe.journey.way[1:3]
+        assert probe.journey.watched == probe.journey.path[1:3]
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_the_routers_of_a_network_with_a_policy_are_always_watched():
 )
 def test_only_an_admitted_node_tests_a_port_from_outside(port, entry, sender):
     *notes, probe = plan.plan_entrance(plan.Entrance(entry, port, [task()]), (entry, NODES[1]))
-    assert probe.journey.way[0].node == sender
+    assert probe.journey.path[0].node == sender
     assert [it.status for it in notes] == [Status.UNKNOWN] * (sender == "w1")
 
 
@@ -163,17 +163,17 @@ def test_which_addresses_a_socket_accepts(bound, address, expected):
 
 
 def entrance_probe():
-    """From w2 to the port of w1. Its stops are both hosts, the router and the task."""
+    """From w2 to the port of w1. Its hops are both hosts, the router and the task."""
     (probe,) = plan.plan_entrance(plan.Entrance(NODES[0], PORT, [task()]), NODES)
     return probe
 
 
 def verdict(probe, there, back=(), reply=Reply.NONE):
-    """Judge a packet from its last sightings, which are pairs of a stop's number and its facts."""
+    """Judge a packet from its last sightings, which are pairs of a hop's number and its facts."""
 
     def seen(sightings):
         defaults = {"destination": "10.0.0.3", "port": 80, "arrived_on": "a", "reply_on": "a"}
-        return [Seen(probe.journey.way[at], Sighting(**defaults | it)) for at, it in sightings]
+        return [Seen(probe.journey.path[at], Sighting(**defaults | it)) for at, it in sightings]
 
     outcome = Outcome(
         journey=probe.journey, answer=ReplyFacts(reply=reply), there=seen(there), back=seen(back)
@@ -182,9 +182,9 @@ def verdict(probe, there, back=(), reply=Reply.NONE):
     return ending and verdicts.judge(probe, outcome, ending)
 
 
-LEFT = {"station": Station.LEFT, "leaving_on": "a"}
-DELIVERED = {"station": Station.DELIVERED}
-DROPPED = {"station": Station.FORWARD, "drop": "a rule", "drop_table": "mine"}
+LEFT = {"station": Hook.LEFT, "leaving_on": "a"}
+DELIVERED = {"station": Hook.DELIVERED}
+DROPPED = {"station": Hook.FORWARD, "drop": "a rule", "drop_table": "mine"}
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ DROPPED = {"station": Station.FORWARD, "drop": "a rule", "drop_table": "mine"}
         ([(1, DROPPED)], [], Status.WARNING, "end on w1, where a rule drops"),
         ([(1, DROPPED | {"drop_table": "overswarm-clients"})], [], Status.UNKNOWN, "allowlist"),
         ([(1, DROPPED | {"drop_table": "overswarm-forward"})], [], Status.FAILED, "a rule drops"),
-        ([(1, {"station": Station.FORWARD})], [], Status.WARNING, "outside nftables"),
+        ([(1, {"station": Hook.FORWARD})], [], Status.WARNING, "outside nftables"),
         ([(1, DELIVERED)], [], Status.FAILED, "does not pass them on"),
         ([(1, LEFT)], [], Status.FAILED, "leaving w1 through a, for 10.0.0.3"),
         ([(2, LEFT)], [], Status.FAILED, "leaving the router"),
@@ -219,13 +219,13 @@ def test_the_last_sighting_decides(there, back, status, words):
     ("fault", "fix"),
     [
         (RoutingFault.FORWARDING_OFF, "sysctl -w net/ipv4/conf/a/forwarding=1"),
-        (RoutingFault.REVERSE_PATH, "the way back leads through a"),
+        (RoutingFault.REVERSE_PATH, "the path back leads through a"),
         (RoutingFault.NO_ROUTE, "'ip rule'"),
         ("", "the cause is unknown"),
     ],
 )
 def test_a_remedy_for_routing_needs_evidence(fault, fix):
-    result = verdict(entrance_probe(), [(1, {"station": Station.ROUTING, "routing_fault": fault})])
+    result = verdict(entrance_probe(), [(1, {"station": Hook.ROUTING, "routing_fault": fault})])
     assert fix in result.fix
 
 
@@ -254,7 +254,7 @@ def test_a_task_need_not_answer_pings_and_a_client_need_not_reach_every_server()
     assert verdict(ping, [(3, DELIVERED)]) is None
     assert verdict(ping, [(1, LEFT)]).status is Status.FAILED
     assert (
-        verdict(ping, [(0, {"station": Station.ROUTING, "routing_fault": "no-route"})]).status
+        verdict(ping, [(0, {"station": Hook.ROUTING, "routing_fault": "no-route"})]).status
         is Status.WARNING
     )
 
