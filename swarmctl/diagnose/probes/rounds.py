@@ -22,7 +22,7 @@ from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.paths.follow import follow
 from swarmctl.diagnose.paths.packets import Cause, Ending, Outcome
-from swarmctl.diagnose.probes import plan, verdicts
+from swarmctl.diagnose.probes import plan, plan_outbound, plan_overlay, plan_published, verdicts
 from swarmctl.diagnose.probes.interior import judge_task
 from swarmctl.diagnose.probes.model import Probe, Result, Subject, untested
 from swarmctl.diagnose.probes.report import report
@@ -188,11 +188,13 @@ class _Tester:
             yield from judge_task(task)
         tasks = [task for task in survey.tasks if not task.facts.error]
         for task in tasks:
-            yield from plan.plan_way_out(task)
-            yield from plan.plan_ports(task, survey.nodes)
-        servers = [server for task in tasks for server in plan.servers_of(task)]
-        yield from plan.plan_overlay(servers, *find_clients(self._nodes, survey.nodes, servers))
-        entrances = plan.entrances(tasks, survey.nodes)
+            yield from plan_outbound.plan_way_out(task)
+            yield from plan_published.plan_ports(task, survey.nodes)
+        servers = [server for task in tasks for server in plan_overlay.servers_of(task)]
+        yield from plan_overlay.plan_overlay(
+            servers, *find_clients(self._nodes, survey.nodes, servers)
+        )
+        entrances = plan_published.entrances(tasks, survey.nodes)
         if subjects is not None:
             entrances = [it for it in entrances if it.subject in subjects]
         elif not self._service and len(entrances) > MAX_ENTRANCES:
@@ -201,7 +203,7 @@ class _Tester:
             )
             entrances = random.sample(entrances, MAX_ENTRANCES)
         for entrance in entrances:
-            yield from plan.plan_entrance(entrance, survey.nodes)
+            yield from plan_published.plan_entrance(entrance, survey.nodes)
 
     def _judge(self, probe: Probe, outcome: Outcome) -> Result:
         subject = probe.subject

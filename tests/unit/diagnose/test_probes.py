@@ -19,7 +19,13 @@ from swarm.reports.facts import (
 from swarm.reports.packets import Hook, Reply, ReplyFacts, RoutingFault, Sighting
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.paths.packets import Outcome, Seen, accepts
-from swarmctl.diagnose.probes import plan, report, rounds, verdicts
+from swarmctl.diagnose.probes import (
+    plan_overlay,
+    plan_published,
+    report,
+    rounds,
+    verdicts,
+)
 from swarmctl.diagnose.probes.interior import judge_task
 from swarmctl.diagnose.probes.model import (
     Client,
@@ -77,13 +83,13 @@ def task(**changes):
 
 
 def all_probes(tested, nodes=NODES, client=CLIENT):
-    servers = list(plan.servers_of(tested))
+    servers = list(plan_overlay.servers_of(tested))
     planned = [
-        *plan.plan_ports(tested, nodes),
-        *plan.plan_overlay(servers, dict.fromkeys(servers, client), ()),
+        *plan_published.plan_ports(tested, nodes),
+        *plan_overlay.plan_overlay(servers, dict.fromkeys(servers, client), ()),
     ]
-    for entrance in plan.entrances([tested], nodes):
-        planned += plan.plan_entrance(entrance, nodes)
+    for entrance in plan_published.entrances([tested], nodes):
+        planned += plan_published.plan_entrance(entrance, nodes)
     return [it for it in planned if isinstance(it, Probe)]
 
 
@@ -101,7 +107,7 @@ def test_a_packet_that_could_do_harm_cannot_get_past_a_watch(protocol, may_route
 
 
 def test_no_udp_packet_goes_to_a_port_without_a_socket():
-    (result,) = plan.plan_ports(task(ports=(UDP_PORT,)), NODES)
+    (result,) = plan_published.plan_ports(task(ports=(UDP_PORT,)), NODES)
     assert (result.status, result.fault) == (Status.WARNING, "not-listening")
 
 
@@ -129,22 +135,28 @@ def test_the_routers_of_a_network_with_a_policy_are_always_watched():
     ],
 )
 def test_only_an_admitted_node_tests_a_port_from_outside(port, entry, sender):
-    *notes, probe = plan.plan_entrance(plan.Entrance(entry, port, [task()]), (entry, NODES[1]))
+    *notes, probe = plan_published.plan_entrance(
+        plan_published.Entrance(entry, port, [task()]), (entry, NODES[1])
+    )
     assert probe.journey.path[0].node == sender
     assert [it.status for it in notes] == [Status.UNKNOWN] * (sender == "w1")
 
 
 def test_a_node_without_the_port_is_left_out():
     nodes = (node(1), node(2, contested_ports=("8080/tcp",)))
-    assert [it.node.name for it in plan.entrances([task()], nodes)] == ["w1"]
-    assert not plan.entrances([task(ports=(replace(PORT, prefixes=("10.9.0.0/16",)),))], nodes)
+    assert [it.node.name for it in plan_published.entrances([task()], nodes)] == ["w1"]
+    assert not plan_published.entrances(
+        [task(ports=(replace(PORT, prefixes=("10.9.0.0/16",)),))], nodes
+    )
 
 
 def test_only_some_ports_are_tested_on_a_network():
     many = task(listeners=tuple(listener(port) for port in range(1, 20)))
-    assert [it.port for it in plan.servers_of(many)] == [*range(1, plan.MAX_PORTS + 1)]
+    assert [it.port for it in plan_overlay.servers_of(many)] == [
+        *range(1, plan_overlay.MAX_PORTS + 1)
+    ]
     client_socket = task(listeners=(listener(40000, "udp"), listener(address="127.0.0.1")))
-    assert [it.protocol for it in plan.servers_of(client_socket)] == ["icmp"]
+    assert [it.protocol for it in plan_overlay.servers_of(client_socket)] == ["icmp"]
 
 
 @pytest.mark.parametrize(
@@ -164,7 +176,9 @@ def test_which_addresses_a_socket_accepts(bound, address, expected):
 
 def entrance_probe():
     """From w2 to the port of w1. Its hops are both hosts, the router and the task."""
-    (probe,) = plan.plan_entrance(plan.Entrance(NODES[0], PORT, [task()]), NODES)
+    (probe,) = plan_published.plan_entrance(
+        plan_published.Entrance(NODES[0], PORT, [task()]), NODES
+    )
     return probe
 
 
@@ -242,7 +256,7 @@ def test_an_answer_counts_only_if_it_has_come_through_the_mesh():
 )
 def test_a_stale_nat_rule_is_not_blamed_on_the_firewall(destination, status, words):
     tested = task(ports=(replace(PORT, in_mesh=False),), addresses=("172.18.0.2",))
-    from_own_node, _ = plan.plan_ports(tested, NODES)
+    from_own_node, _ = plan_published.plan_ports(tested, NODES)
     result = verdict(from_own_node, [(0, DROPPED | {"destination": destination})])
     assert result.status is status
     assert words in result.text
@@ -283,9 +297,11 @@ def test_what_a_survey_shows(changes, status, fault):
 
 def test_a_backend_that_the_clients_node_lacks_is_a_failure():
     client = CLIENT._replace(facts=replace(CLIENT.facts, is_backend=False))
-    (server,) = plan.servers_of(task())
+    (server,) = plan_overlay.servers_of(task())
     results = [
-        it for it in plan.plan_overlay([server], {server: client}, ()) if isinstance(it, Result)
+        it
+        for it in plan_overlay.plan_overlay([server], {server: client}, ())
+        if isinstance(it, Result)
     ]
     assert [(it.status, it.fault) for it in results] == [(Status.FAILED, "stale")]
 
