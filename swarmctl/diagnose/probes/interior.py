@@ -5,18 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from ipaddress import ip_address
-from typing import Final
 
-from swarm.reports.facts import BackendState, ListenerFacts, WayOut
+from swarm.reports.facts import BackendState, ListenerFacts
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.paths.packets import UNKNOWN, listed_ports
 from swarmctl.diagnose.probes.model import Result, Subject, SurveyedTask, Topic, untested
-
-_UNTESTED_WAYS: Final[dict[str, str]] = {
-    WayOut.OWN_ROUTE: "it leads through a VPN, a gateway or a node-local network",
-    WayOut.RESTRICTED: "outbound rules restrict it",
-    WayOut.HOST_HAS_NONE: "the host has no default route",
-}
+from swarmctl.diagnose.probes.outbound import judge_route
 
 
 def judge_task(task: SurveyedTask) -> Iterator[Result]:
@@ -29,7 +23,7 @@ def judge_task(task: SurveyedTask) -> Iterator[Result]:
     yield from _judge_processes(task)
     yield from _judge_reach(task)
     yield from _judge_names(task)
-    yield from _judge_route(task)
+    yield from judge_route(task)
 
 
 def _subject(task: SurveyedTask, topic: Topic, detail: str) -> Subject:
@@ -158,19 +152,3 @@ def _judge_names(task: SurveyedTask) -> Iterator[Result]:
         )
     else:
         yield result
-
-
-def _judge_route(task: SurveyedTask) -> Iterator[Result]:
-    facts = task.facts
-    result = _result(task, Topic.OUTBOUND, "way")
-    if facts.way_out in _UNTESTED_WAYS:
-        yield untested(result.subject, "the way out of {}", _UNTESTED_WAYS[facts.way_out])
-    elif facts.way_out == WayOut.NO_ROUTE:
-        yield replace(
-            result,
-            status=Status.WARNING if facts.may_route else Status.FAILED,
-            text="no way out for {}: there is no usable default route",
-            fix="unless the task removes it on purpose, replace the task with"
-            f" 'swarm service update --force {facts.service}'",
-            fault="outside",
-        )
