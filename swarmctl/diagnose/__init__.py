@@ -13,6 +13,6 @@ result, and then read the module of one command:
 - :mod:`~swarmctl.diagnose.connectivity` tests every pair of nodes. ``workload`` starts the test
   containers, which run ``echo``.
 
-``nodes`` sends the queries, and ``output`` prints the results. See also
-``docs/operations/troubleshoot.md``.
+``nodes`` sends the queries, ``validation`` checks the answers, and ``output`` prints the results.
+See also ``docs/operations/troubleshoot.md``.
 """

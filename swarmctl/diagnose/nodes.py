@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 
 from swarm.api import codec
@@ -15,6 +15,7 @@ from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import PreconditionError, SwarmError
 from swarm.model import Node
 from swarm.reports.facts import ConnectionFacts, Facts, Question
+from swarmctl.diagnose.validation import validate
 
 TIMEOUT: Final = 15.0
 """Timeout for a node's answer, in seconds. Probing a blocked path takes seven seconds."""
@@ -128,27 +129,31 @@ class Nodes:
 
     def _read(self, call: Any) -> Iterator[Answer]:
         for response in call:
-            yield Answer(
-                node_id=response.node_id,
-                node=self.name(response.node_id),
-                facts=codec.decode(Facts, response.facts),
-                error=response.error,
-                unasked=response.node_id in self._engines,
-            )
+            yield self._answer(response.node_id, response.facts, response.error)
 
     def _ask_this_node(self, question: Question, node_ids: tuple[str, ...]) -> Iterator[Answer]:
         for node_id in node_ids or (self.local,):
-            answer = Answer(
-                node_id=node_id, node=self.name(node_id), error=self.limit, unasked=True
-            )
-            if node_id == self.local:
-                answer = replace(answer, error="", unasked=False)
-                try:
-                    message = self._client.local.Diagnose(codec.encode(question), timeout=TIMEOUT)
-                    answer = replace(answer, facts=codec.decode(Facts, message))
-                except SwarmError as error:
-                    answer = replace(answer, error=str(error))
-            yield answer
+            if node_id != self.local:
+                yield Answer(
+                    node_id=node_id, node=self.name(node_id), error=self.limit, unasked=True
+                )
+                continue
+            try:
+                message = self._client.local.Diagnose(codec.encode(question), timeout=TIMEOUT)
+            except SwarmError as error:
+                yield self._answer(node_id, pb.Facts(), str(error))
+            else:
+                yield self._answer(node_id, message, "")
+
+    def _answer(self, node_id: str, message: pb.Facts, error: str) -> Answer:
+        try:
+            facts = validate(codec.decode(Facts, message))
+        except SwarmError as failure:
+            facts, error = NOTHING, str(failure)
+        unasked = node_id in self._engines
+        return Answer(
+            node_id=node_id, node=self.name(node_id), facts=facts, error=error, unasked=unasked
+        )
 
 
 def _is_docker_engine(node: Node) -> bool:

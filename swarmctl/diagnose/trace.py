@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
@@ -42,6 +41,7 @@ from swarmctl.diagnose.paths.path import (
     judge_tunnel,
 )
 from swarmctl.diagnose.paths.policy import judge_ingress, judge_outbound, judge_policy
+from swarmctl.diagnose.validation import is_address
 
 MAX_TASKS: Final = 16
 """Maximum number of a service's tasks that one trace tests."""
@@ -106,7 +106,7 @@ def trace(
         services = client.services()
         refusal = explain_refusal(hops[1], names, port, services, nodes.all)
         hops[1] = explain(refusal, names, port, services)
-    elif _is_address(source) and not names.sources and not nodes.limit:
+    elif is_address(source) and not names.sources and not nodes.limit:
         outside = from_outside(names, port, client.services(), nodes.all)
         hops = outside or [explain_unknown_source(hops[0], names, port)]
         hops = foreign_paths.judge_source_address(nodes, source) or hops
@@ -148,7 +148,7 @@ def _locate(nodes: Nodes, answers: Iterable[Answer]) -> list[Located]:
     gossiped: dict[tuple[str, str], Located] = {}
     hosts = {node.status.addr: node.id for node in nodes.all}
     for answer in answers:
-        for endpoint in filter(_is_usable, answer.facts.endpoints):
+        for endpoint in answer.facts.endpoints:
             key = endpoint.reference, endpoint.endpoint_id or endpoint.container_id
             if endpoint.remote:
                 node_id = hosts.get(endpoint.vtep, "")
@@ -164,35 +164,17 @@ def _locate(nodes: Nodes, answers: Iterable[Answer]) -> list[Located]:
     return endpoints
 
 
-def _is_usable(endpoint: EndpointFacts) -> bool:
-    """Validate the addresses of an endpoint, because a node's answer is untrusted input."""
-    addresses = [*endpoint.addresses, *endpoint.virtual_ips]
-    if endpoint.endpoint_id:
-        if not endpoint.addresses:
-            return False
-        addresses.append(endpoint.vtep)
-    return all(map(_is_address, addresses))
-
-
 def _resolve(nodes: Nodes, names: Names) -> ConnectionFacts | None:
     """Resolve the target from the source container. Return None for an address or ID prefix."""
     target = names.target
     is_id = any(located.endpoint.container_id.startswith(target) for located in names.targets)
-    if _is_address(target) or (is_id and len(target) != SHORT_ID):
+    if is_address(target) or (is_id and len(target) != SHORT_ID):
         return None
     return _ask_source(nodes, names.sources[0], Target(protocol="dns", host=target))[0]
 
 
-def _is_address(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
-
-
 def _is_outside(names: Names) -> bool:
-    return _is_address(names.target) or bool(names.resolved and names.resolved.addresses)
+    return is_address(names.target) or bool(names.resolved and names.resolved.addresses)
 
 
 def _try_outside(nodes: Nodes, names: Names, port: int) -> Iterator[Check]:
@@ -234,7 +216,7 @@ def _follow_delivery(client: Client, nodes: Nodes, names: Names, port: int) -> l
     if not (route.routed or route.scope):  # A gateway container uses its own routes.
         return []
     hops = list(delivery.judge_delivery(source, facts, route))
-    if not _is_address(route.holder) or first_failure(hops):
+    if not is_address(route.holder) or first_failure(hops):
         return hops
     pairs = _find(client, nodes, names.source, route.holder).pairs
     if pairs:
@@ -291,7 +273,7 @@ def _is_virtual(client: Client, address: str) -> bool:
 def _target_address(names: Names) -> str:
     """Return the address that the target is or resolves to, or "" if there is none."""
     address = next(iter(names.resolved.addresses), "") if names.resolved else names.target
-    return address if _is_address(address) else ""
+    return address if is_address(address) else ""
 
 
 def _ask_path(nodes: Nodes, located: Located, address: str) -> PathFacts | None:

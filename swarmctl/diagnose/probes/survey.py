@@ -6,14 +6,12 @@ import zlib
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from ipaddress import ip_address, ip_network
 from typing import Final
 
 from swarm.reports.facts import (
     ClientsQuestion,
     Question,
     ServerAddress,
-    SurveyFacts,
     SurveyQuestion,
 )
 from swarmctl.diagnose.nodes import Nodes
@@ -60,7 +58,7 @@ def take_survey(
     result = Survey()
     for answer in nodes.ask_each(questions):
         facts = answer.facts.survey
-        if facts is None or not _is_usable(facts, addresses[answer.node_id]):
+        if facts is None:
             result.errors[answer.node_id] = answer.why_unanswered or "its answer is malformed"
             continue
         node = SurveyedNode(
@@ -69,25 +67,6 @@ def take_survey(
         result.nodes.append(node)
         result.tasks += (SurveyedTask(node, task) for task in facts.tasks)
     return result
-
-
-def _is_usable(facts: SurveyFacts, node_address: str) -> bool:
-    """Validate the addresses in a survey, because a node's answer is untrusted input."""
-    addresses = [node_address, *facts.addresses]
-    prefixes: list[str] = []
-    for task in facts.tasks:
-        addresses += (sock.address for sock in task.listeners)
-        addresses += filter(None, [task.outside_address])
-        for it in task.endpoints:
-            addresses += (*it.endpoint.addresses, *it.endpoint.virtual_ips, it.endpoint.vtep)
-        for port in task.ports:
-            prefixes += port.prefixes
-    try:
-        all(map(ip_address, addresses))
-        all(map(ip_network, prefixes))
-    except ValueError:
-        return False
-    return True
 
 
 def find_clients(
