@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import ipaddress
 import os
 import socket
-import struct
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
+from agent.diagnostics import packet_sender
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError, WireError
@@ -21,9 +22,9 @@ from swarm.reports.facts import ConnectionFacts, Target
 from swarm.util.ip import IPAddress
 
 TIMEOUT: Final = 3.0
-"""Timeout for a connection attempt in seconds, including name resolution."""
+"""Seconds to wait for an answer. The time spent waiting for a worker thread does not count."""
 ATTEMPT: Final = 0.75
-"""Retransmission interval for UDP and ICMP probes, in seconds."""
+"""Retransmission interval for UDP probes, in seconds."""
 
 SMALL: Final = 64
 """Size in bytes of a small probe, including its IP header."""
@@ -36,9 +37,7 @@ MAX_LABEL: Final = 63
 
 _T = TypeVar("_T")
 
-_HEADERS: Final = {4: 28, 6: 48}  # Size of the IP header plus that of UDP or ICMP.
-_MTU_DISCOVER: Final = {4: (socket.IPPROTO_IP, 10), 6: (socket.IPPROTO_IPV6, 23)}
-_PROBE: Final = 3  # IP_PMTUDISC_PROBE: never fragment, and ignore what was learned about the path
+_UDP_HEADER: Final = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,16 +54,15 @@ async def connect(place: Place, target: Target) -> ConnectionFacts:
     addresses: tuple[IPAddress, ...] = ()
     error = ""
     try:
-        async with asyncio.timeout(TIMEOUT):
-            if target.port > MAX_PORT:
-                raise InvalidArgumentError(f"{target.port} is not a port")
-            addresses = await _resolve(place, target.host)
-            if target.protocol == "tcp":
-                await _connect_tcp(place, addresses[0], target.port)
-            elif target.protocol in {"udp", "icmp"}:
-                await _exchange(place, addresses[0], target)
-            elif target.protocol != "dns":
-                raise InvalidArgumentError(f"unknown protocol {target.protocol[:20]!r}")
+        if target.port > MAX_PORT:
+            raise InvalidArgumentError(f"{target.port} is not a port")
+        addresses = await _resolve(place, target.host)
+        if target.protocol == "tcp":
+            await _connect_tcp(place, addresses[0], target.port)
+        elif target.protocol in {"udp", "icmp"}:
+            await _echo(place, addresses[0], target)
+        elif target.protocol != "dns":
+            raise InvalidArgumentError(f"unknown protocol {target.protocol[:20]!r}")
     except TimeoutError:
         error = "no answer"
     except OSError as failure:
@@ -86,8 +84,7 @@ async def ask_name_server(place: Place, name: str) -> ConnectionFacts:
     if name and all(0 < len(label) <= MAX_LABEL for label in name.split(".")):
         return await connect(place, Target(protocol="dns", host=name))
     try:
-        async with asyncio.timeout(TIMEOUT):
-            await _query(place, ".", "A", "CH")  # The server refuses this class, and asks no other.
+        await _query(place, ".", "A", "CH")  # The server refuses this class, and asks no other.
     except TimeoutError:
         return ConnectionFacts(error="no answer")
     except OSError as failure:
@@ -97,17 +94,8 @@ async def ask_name_server(place: Place, name: str) -> ConnectionFacts:
     return ConnectionFacts()
 
 
-async def _open(place: Place, version: int, kind: int, protocol: int = 0) -> socket.socket:
-    """Open a non-blocking socket in a network namespace, using a worker thread."""
-    family = socket.AF_INET if version == 4 else socket.AF_INET6
-
-    def create() -> socket.socket:
-        sock = socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
-        if kind != socket.SOCK_STREAM:
-            sock.setsockopt(*_MTU_DISCOVER[version], _PROBE)
-        return sock
-
-    return await _inside(place, create)
+async def _open(place: Place, version: int, kind: int) -> socket.socket:
+    return await _inside(place, lambda: packet_sender.open_socket(version, kind))
 
 
 async def _inside(place: Place, work: Callable[[], _T]) -> _T:
@@ -133,7 +121,8 @@ async def _resolve(place: Place, host: str) -> tuple[IPAddress, ...]:
     addresses: list[IPAddress] = []
     if not place.netns:
         loop = asyncio.get_running_loop()
-        infos = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        async with asyncio.timeout(TIMEOUT):
+            infos = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         addresses = [ipaddress.ip_address(sockaddr[0]) for *_, sockaddr in infos]
     else:
         for kind in ("A", "AAAA"):
@@ -158,7 +147,8 @@ async def _query(place: Place, name: str, kind: str, rdclass: str = "IN") -> lis
         sock.connect((NAME_SERVER, 53))
         await loop.sock_sendall(sock, query.to_wire())
         try:
-            answer = dns.message.from_wire(await loop.sock_recv(sock, 65_535))
+            async with asyncio.timeout(TIMEOUT):
+                answer = dns.message.from_wire(await loop.sock_recv(sock, 65_535))
         except dns.exception.DNSException as error:
             raise WireError(f"the name server's answer is malformed: {error}") from error
     addresses = []
@@ -170,57 +160,29 @@ async def _query(place: Place, name: str, kind: str, rdclass: str = "IN") -> lis
 
 async def _connect_tcp(place: Place, ip: IPAddress, port: int) -> None:
     with await _open(place, ip.version, socket.SOCK_STREAM) as sock:
-        await asyncio.get_running_loop().sock_connect(sock, (str(ip), port))
+        async with asyncio.timeout(TIMEOUT):
+            await asyncio.get_running_loop().sock_connect(sock, (str(ip), port))
 
 
-async def _exchange(place: Place, ip: IPAddress, target: Target) -> None:
-    """Send UDP or ICMP probes until one is echoed. The caller must set a timeout."""
+async def _echo(place: Place, ip: IPAddress, target: Target) -> None:
+    """Send UDP or ICMP probes until one is echoed."""
+    size = await _inside(place, lambda: _mtu(place.interface, ip)) if target.full_size else SMALL
+    if target.protocol == "icmp":
+        await packet_sender.ping(place.netns, ip, size, TIMEOUT)
+        return
     loop = asyncio.get_running_loop()
-    size = SMALL
-    if target.full_size:
-        size = await _inside(place, lambda: _mtu(place.interface, ip))
-    icmp = target.protocol == "icmp"
-    kind = socket.SOCK_RAW if icmp else socket.SOCK_DGRAM
-    protocol = _ICMP[ip.version] if icmp else 0
-    with await _open(place, ip.version, kind, protocol) as sock:
-        sock.connect((str(ip), 0 if icmp else target.port))  # does not wait for anything
-        while True:
-            nonce = os.urandom(NONCE)
-            content = nonce + bytes(size - _HEADERS[ip.version] - NONCE)
-            await loop.sock_sendall(sock, _echo_request(ip.version, content) if icmp else content)
-            try:
-                async with asyncio.timeout(ATTEMPT):
-                    while not _is_answer(await loop.sock_recv(sock, 65_535), nonce, icmp=icmp):
-                        pass
-            except TimeoutError:
-                continue
-            return
-
-
-_ICMP: Final = {4: socket.IPPROTO_ICMP, 6: socket.IPPROTO_ICMPV6}
-_ECHO_REQUEST: Final = {4: 8, 6: 128}
-_ECHO_REPLIES: Final = frozenset({b"\0", b"\x81"})
-
-
-def _echo_request(version: int, content: bytes) -> bytes:
-    """Build an ICMP echo request. For IPv6, the kernel replaces the checksum."""
-    header = struct.pack("!BBHHH", _ECHO_REQUEST[version], 0, 0, os.getpid() & 0xFFFF, 1)
-    data = header + content + b"\0" * (len(content) % 2)
-    total = sum(struct.unpack(f"!{len(data) // 2}H", data))
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    return header[:2] + struct.pack("!H", ~total & 0xFFFF) + header[4:] + content
-
-
-def _is_answer(packet: bytes, nonce: bytes, *, icmp: bool) -> bool:
-    if not icmp:
-        return packet.startswith(nonce)
-    version, header_words = divmod(packet[0], 16)
-    if version == 4:  # Only IPv4 raw sockets receive the IP header.
-        packet = packet[4 * header_words :]
-    message_type = packet[:1]
-    payload = packet[8:]
-    return message_type in _ECHO_REPLIES and payload.startswith(nonce)
+    nonce = os.urandom(NONCE)
+    content = nonce.ljust(size - packet_sender.IP_HEADER[ip.version] - _UDP_HEADER, b"\0")
+    with await _open(place, ip.version, socket.SOCK_DGRAM) as sock:
+        sock.connect((str(ip), target.port))  # does not wait for anything
+        async with asyncio.timeout(TIMEOUT):
+            while True:
+                await loop.sock_sendall(sock, content)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(ATTEMPT):
+                        while await loop.sock_recv(sock, NONCE) != nonce:
+                            pass
+                    return
 
 
 def _mtu(interface: str, target: IPAddress) -> int:

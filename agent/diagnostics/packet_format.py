@@ -1,4 +1,4 @@
-"""Builds and recognises the doctor's test packets. This module does no I/O.
+"""Builds and recognises test packets. This module does no I/O.
 
 A packet carries a *token* where address translation does not change it: in TCP's sequence number,
 or at the start of a UDP or ICMP payload. The answer repeats it. All tokens of a run share their

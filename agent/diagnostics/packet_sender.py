@@ -1,4 +1,4 @@
-"""Sends the doctor's test packets from containers or the host, and waits for the answers.
+"""Sends the test packets of ``swarm trace`` and the doctor, and waits for the answers.
 
 A TCP packet is the first of a handshake. No socket waits for the second, so the sender's kernel
 resets it, and the server's program never learns of the connection.
@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import errno
 import ipaddress
+import secrets
 import socket
 import struct
 from collections.abc import Mapping
@@ -31,6 +32,12 @@ ATTEMPTS: Final = 3
 
 _NO_ROUTE: Final = frozenset({errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EINVAL, errno.EACCES})
 """The errors for a missing route, and for the route types unreachable, blackhole and prohibit."""
+
+IP_HEADER: Final = {4: 20, 6: 40}
+"""Size in bytes of an IP header, by version."""
+
+_MTU_DISCOVER: Final = {4: (socket.IPPROTO_IP, 10), 6: (socket.IPPROTO_IPV6, 23)}
+_PROBE: Final = 3  # IP_PMTUDISC_PROBE: never fragment, and ignore what was learned about the path
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,48 +68,83 @@ async def send(question: SendQuestion, namespaces: Mapping[str, str]) -> tuple[R
     for packet in question.packets:
         validate(packet)
 
+    def prepare(packet: Packet, sockets: contextlib.ExitStack) -> _Prepared | ReplyFacts:
+        if packet.container_id and packet.container_id not in namespaces:
+            return ReplyFacts(error="the container that was to send it has ended")
+        try:
+            raw, port = _open(packet, namespaces.get(packet.container_id, ""), sockets)
+        except (SwarmError, OSError) as error:
+            return ReplyFacts(error=str(error))
+        try:
+            return _prepare(packet, raw, port)
+        except OSError as error:
+            return ReplyFacts(error=error.strerror or "", has_no_route=error.errno in _NO_ROUTE)
+
     def prepare_all() -> tuple[list[_Prepared | ReplyFacts], contextlib.ExitStack]:
         with contextlib.ExitStack() as sockets:
-            prepared = [_prepare(packet, namespaces, sockets) for packet in question.packets]
+            prepared = [prepare(packet, sockets) for packet in question.packets]
             return prepared, sockets.pop_all()
 
     async def exchange(item: _Prepared | ReplyFacts) -> ReplyFacts:
-        return item if isinstance(item, ReplyFacts) else await _exchange(item, question.seconds)
+        if isinstance(item, ReplyFacts):
+            return item
+        # A firewall or an ICMP error can fail a call. A watch shows the reason.
+        return ReplyFacts(reply=await _exchange(item, question.seconds, ignored=OSError))
 
     items, sockets = await asyncio.to_thread(prepare_all)
     with sockets:
         return tuple(await asyncio.gather(*map(exchange, items)))
 
 
-def _prepare(
-    packet: Packet, namespaces: Mapping[str, str], sockets: contextlib.ExitStack
-) -> _Prepared | ReplyFacts:
-    """Open the sockets for a packet, or return why that is impossible. This call blocks."""
-    if packet.container_id and packet.container_id not in namespaces:
-        return ReplyFacts(error="the container that was to send it has ended")
-    netns = namespaces.get(packet.container_id)
-    ip = validate(packet)
-    family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
-    number = packet_format.ip_protocol(packet.protocol, ip.version)
+async def ping(netns: str, ip: IPAddress, size: int, seconds: float) -> None:
+    """Send echo requests of ``size`` bytes from a namespace, or the host, until one is answered.
+
+    Raises:
+        OSError: the kernel reports an error, or the time has run out (TimeoutError).
+    """
+    packet = Packet(token=secrets.randbits(32), protocol="icmp", address=str(ip))
+
+    def prepare() -> tuple[_Prepared, contextlib.ExitStack]:
+        with contextlib.ExitStack() as sockets:
+            return _prepare(packet, *_open(packet, netns, sockets), size), sockets.pop_all()
+
+    prepared, sockets = await asyncio.to_thread(prepare)
+    with sockets:
+        if not await _exchange(prepared, seconds, ignored=BlockingIOError):
+            raise TimeoutError
+
+
+def open_socket(version: int, kind: int, protocol: int = 0) -> socket.socket:
+    """Open a non-blocking socket whose datagrams are never fragmented."""
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
+    sock = socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
+    if kind != socket.SOCK_STREAM:
+        sock.setsockopt(*_MTU_DISCOVER[version], _PROBE)
+    return sock
+
+
+def _open(packet: Packet, netns: str, sockets: contextlib.ExitStack) -> tuple[socket.socket, int]:
+    """Return a raw socket and a source port for a packet. This call blocks."""
+    version = validate(packet).version
+    number = packet_format.ip_protocol(packet.protocol, version)
     kind = socket.SOCK_DGRAM if packet.protocol == "udp" else socket.SOCK_STREAM
-    try:
-        with in_netns(netns) if netns else contextlib.nullcontext():
-            # This socket only keeps others from using the source port.
-            holder = sockets.enter_context(socket.socket(family, kind))
-            raw = sockets.enter_context(socket.socket(family, socket.SOCK_RAW, number))
-        holder.bind(("", 0))
-        port = holder.getsockname()[1]
-        raw.setblocking(False)
-        attach_filter(raw, _answers_only(packet, ip.version))
-    except (SwarmError, OSError) as error:
-        return ReplyFacts(error=str(error))
-    try:
-        raw.connect((str(ip), 0))
-    except OSError as error:
-        return ReplyFacts(error=error.strerror or "", has_no_route=error.errno in _NO_ROUTE)
+    with in_netns(netns) if netns else contextlib.nullcontext():
+        # This socket only keeps others from using the source port.
+        holder = sockets.enter_context(open_socket(version, kind))
+        raw = sockets.enter_context(open_socket(version, socket.SOCK_RAW, number))
+    holder.bind(("", 0))
+    attach_filter(raw, _answers_only(packet, version))
+    return raw, holder.getsockname()[1]
+
+
+def _prepare(packet: Packet, raw: socket.socket, port: int, size: int = 0) -> _Prepared:
+    """Route and build a packet. An echo request can be padded to ``size`` bytes."""
+    ip = validate(packet)
+    raw.connect((str(ip), 0))
     source = ipaddress.ip_address(raw.getsockname()[0].partition("%")[0])
     data = packet_format.build(packet.protocol, packet.token, (source, port), (ip, packet.port))
-    return _Prepared(packet, raw, data)
+    # Zeros do not change ICMP's checksum, and for IPv6 the kernel replaces it.
+    return _Prepared(packet, raw, data.ljust(size - IP_HEADER[ip.version], b"\0"))
 
 
 def _answers_only(packet: Packet, version: int) -> list[bytes]:
@@ -120,14 +162,14 @@ def _answers_only(packet: Packet, version: int) -> list[bytes]:
     return [struct.pack("HBBI", *instruction) for instruction in program]
 
 
-async def _exchange(prepared: _Prepared, seconds: float) -> ReplyFacts:
+async def _exchange(prepared: _Prepared, seconds: float, *, ignored: type[OSError]) -> Reply:
+    """Send a packet until it is answered. Raise the socket's errors, except ``ignored``."""
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(prepared.sock, readable.set)
     try:
         for _ in range(ATTEMPTS):
-            # A firewall or an earlier ICMP error can fail the call. A watch shows the reason.
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(ignored):
                 prepared.sock.send(prepared.data)
             if prepared.packet.protocol == "udp":
                 break
@@ -137,20 +179,18 @@ async def _exchange(prepared: _Prepared, seconds: float) -> ReplyFacts:
                     async with asyncio.timeout_at(deadline):
                         await readable.wait()
                 readable.clear()
-                if reply := _receive(prepared):  # also after a timeout: the loop may have stalled
-                    return ReplyFacts(reply=reply)
+                with contextlib.suppress(ignored):
+                    if reply := _receive(prepared):  # also after a timeout: the loop may stall
+                        return reply
     finally:
         loop.remove_reader(prepared.sock)
-    return ReplyFacts()
+    return Reply.NONE
 
 
 def _receive(prepared: _Prepared) -> Reply:
     """Read one pending packet, and return what it says about the test packet."""
     sock = prepared.sock
-    try:
-        data = sock.recv(256)
-    except OSError:  # There is none, or the kernel reports an ICMP error.
-        return Reply.NONE
+    data = sock.recv(256)
     if sock.family == socket.AF_INET:
         data = data[4 * (data[0] & 0xF) :]
     if packet_format.identify(sock.proto, data) != (prepared.packet.token, True):
