@@ -152,9 +152,10 @@ async def serve(
     if before_stop is not None:
         before_stop.push_async_callback(member.announce_restart)
     containers = Containers(runtime, member)
+    service = LocalService(member, runtime, containers)
     api = parts.api(
         run_dir / DAEMON_SOCKET,
-        LocalService(member, runtime, containers),
+        service,
         ManagerProxy(run_dir, member.status, partial(create_network, member)),
         group=options.socket_group,
     )
@@ -188,7 +189,7 @@ async def serve(
         esp_socket.take_over()
         group.create_task(keeper.run())
         group.create_task(dns.run())
-        answer_queries = partial(parts.answer_queries, Answers(member, runtime))
+        answer_queries = partial(parts.answer_queries, service.answers)
         group.create_task(member.run(parts.follow_host, answer_queries))
         await member.ready.wait()
         group.create_task(runtime.run())

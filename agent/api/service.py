@@ -36,11 +36,15 @@ MAX_GRACE: Final = 86_400.0
 
 
 class LocalService:
-    """Implements the RPCs of the daemon's local API."""
+    """Implements the RPCs of the daemon's local API.
+
+    Attributes:
+        answers: also used for other nodes' queries, because all watches share the tables' names.
+    """
 
     def __init__(self, member: Member, runtime: Runtime, containers: Containers) -> None:
         self._member = member
-        self._answers = Answers(member, runtime)
+        self.answers = Answers(member, runtime)
         self._runtime = runtime
         self._containers = containers
         self._started_at = time.time()
@@ -398,7 +402,7 @@ class LocalService:
         self, request: diagnostics_pb2.Question, _: Context
     ) -> diagnostics_pb2.Facts:
         facts: diagnostics_pb2.Facts = codec.encode(
-            await self._answers.answer(codec.decode(Question, request))
+            await self.answers.answer(codec.decode(Question, request))
         )
         return facts
 

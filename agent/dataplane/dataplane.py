@@ -12,7 +12,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import structlog
 
 from agent.dataplane import remote, takeover
-from agent.dataplane.drivers import drops
+from agent.dataplane.drivers import trace_table
 from agent.dataplane.host.underlay import missing_address
 from agent.dataplane.kernel import conntrack_usage, preflight
 from agent.dataplane.kernel.conntrack_usage import Usage
@@ -239,7 +239,7 @@ class Dataplane:
         async with self._worker.running(self._settings):
             try:
                 await self._call(self._connect_callbacks, asyncio.get_running_loop())
-                await self.run_in(HOST, drops.remove_leftovers)
+                await self.run_in(HOST, trace_table.remove_leftovers)
                 await self._call(lambda node: node.routes.read())
                 await self._call(lambda node: node.underlay.has_changed())
                 await self.key_exchange.start()

@@ -42,8 +42,8 @@ PORT_RESETS_TABLE: Final = "overswarm-port-resets"
 MESH_MARK_TABLE: Final = "overswarm-mesh"
 """The nftables table that marks routing mesh packets, on the host and in the ingress router."""
 
-WATCH_TABLES: Final = tuple(f"overswarm-watch{slot}" for slot in range(4))
-"""The temporary nftables tables that follow test packets, one for each concurrent run."""
+WATCH_TABLE: Final = "overswarm-watch"
+"""The prefix of the temporary nftables tables that follow test packets and tunnel probes."""
 
 VXLAN_PREFIX: Final = "vx-"
 PORT_PREFIX: Final = "ep"

@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 import structlog
 
 from agent.dataplane import names
-from agent.dataplane.drivers import drops, host_ipsec, nftrace
+from agent.dataplane.drivers import drops, host_ipsec
+from agent.dataplane.drivers.trace_table import TraceTable
 from agent.dataplane.kernel.path_probe import PathResult
 from agent.dataplane.liveness import Liveness
 from agent.dataplane.model import DataplaneSettings
@@ -179,17 +180,16 @@ class Paths:
         self, vteps: Collection[IPAddress]
     ) -> tuple[dict[IPAddress, PathResult | None], drops.Trace]:
         """Probe paths while the kernel reports which firewall rules drop the packets."""
-        port = self._settings.port
+        rules = drops.rules(self._settings.port, vteps)
+        table = TraceTable(f"{names.WATCH_TABLE}-tunnels", rules, {})
         async with self._tracing:
-            with nftrace.listen() as sock:
-                try:
-                    await self._worker.run_in(HOST, lambda nft: drops.start(nft, port, vteps))
-                    results = await self._measure(vteps)
-                finally:
-                    # Tracing must stop even if this task is cancelled a second time.
-                    stopping = self._worker.run_in(HOST, lambda nft: drops.finish(nft, sock, vteps))
-                    trace = await asyncio.shield(stopping)
-        return results, trace
+            try:
+                await self._worker.run_in(HOST, lambda _: table.open())
+                results = await self._measure(vteps)
+                return results, await self._worker.call(lambda _: drops.read(table, vteps))
+            finally:
+                # Tracing must stop even if this task is cancelled a second time.
+                await asyncio.shield(self._worker.call(lambda _: table.close()))
 
     async def _examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
         start = time.monotonic()

@@ -9,7 +9,8 @@ documents them.
 - ``survey`` describes the running tasks for the doctor, with ``task_interior`` and ``processes``.
   ``endpoints`` chooses the containers from which it tests them.
 - ``packet_answers`` handles the doctor's test packets. ``packet_sender`` sends those of
-  ``packet_format``, and ``watches`` follows them with the table of ``watch_rules``.
+  ``packet_format``, and ``watches`` follows them with ``watch_rules`` in a
+  :mod:`~agent.dataplane.drivers.trace_table`.
 - ``host_checks`` runs the doctor's checks of this host for another node.
 - ``listeners`` lists a container's listening sockets.
 - ``inventory`` finds the volumes and ports that a deployment asks about.

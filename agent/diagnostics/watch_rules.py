@@ -1,16 +1,11 @@
-"""Builds the temporary nftables table that follows test packets. This module does no I/O.
+"""Builds the rules with which a trace table follows test packets. This module does no I/O.
 
-The table has a base chain for each :class:`~swarm.reports.packets.Hook`, before or after all
-other chains of its netfilter hook. The first ones have the kernel trace the packets, so each chain
-reports them.
-
-It also keeps the packets harmless. It accepts nothing that another table would drop.
+They also keep the packets harmless, and accept nothing that another table would drop.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Final
 
 from agent.dataplane.names import MESH_PEER, TEST_PACKET_MARK
 from agent.diagnostics.packet_format import match_packet, match_run
@@ -20,43 +15,23 @@ from swarm.reports.mesh import MESH_ADDRESSES
 from swarm.reports.packets import Hook, WatchedNamespace
 from swarm.util.ip import IPAddress
 
-_FIRST: Final = -1000
-_LAST: Final = 2**31 - 2  # Only the confirmation of conntrack entries follows.
 
-_BASE_CHAINS: Final = {
-    Hook.ARRIVED: ("prerouting", _FIRST),
-    Hook.ROUTING: ("prerouting", _LAST),
-    Hook.INPUT: ("input", _FIRST),
-    Hook.DELIVERED: ("input", _LAST),
-    Hook.FORWARD: ("forward", _FIRST),
-    Hook.FORWARDED: ("forward", _LAST),
-    Hook.SENT: ("output", _FIRST),
-    Hook.LEAVING: ("postrouting", _FIRST),
-    Hook.LEFT: ("postrouting", _LAST),
-}
-
-
-def commands(
-    table: str,
+def build(
     run: int,
     watched: WatchedNamespace,
     *,
     is_ingress: bool = False,
     guarded: Collection[IPAddress] = (),
-) -> list[str]:
-    """Return the commands that create a namespace's table.
+) -> tuple[list[str], dict[str, str]]:
+    """Return the rules of a namespace's table, and the types of the further chains that they need.
 
     Args:
-        table: its family and name.
         run: the high bits of the packets' tokens.
         watched: the namespace, and what happens to single packets in it.
         is_ingress: whether it is the router of the ingress network.
         guarded: the addresses of the watched containers on this node.
     """
-    chains = {
-        str(hook): f"filter hook {name} priority {priority}"
-        for hook, (name, priority) in _BASE_CHAINS.items()
-    }
+    chains = {}
     rules = list(_common_rules(run, watched))
     if watched.namespace.container_id:
         rules += _container_rules(run)
@@ -70,11 +45,7 @@ def commands(
         chains["unmark-tests"] = "filter hook forward priority 6"
         rules += (f"mark-tests {it} meta mark set {TEST_PACKET_MARK:#x}" for it in match_run(run))
         rules.append(f"unmark-tests meta mark {TEST_PACKET_MARK:#x} meta mark set 0")
-    return [
-        f"add table {table}",
-        *(f"add chain {table} {name} {{ type {hook}; }}" for name, hook in chains.items()),
-        *(f"add rule {table} {rule}" for rule in rules),
-    ]
+    return rules, chains
 
 
 def _common_rules(run: int, watched: WatchedNamespace) -> Iterator[str]:

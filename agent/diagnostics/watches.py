@@ -6,23 +6,20 @@ import asyncio
 import contextlib
 import os
 import re
-import socket
 import threading
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
 from agent.dataplane.drivers import nftrace
-from agent.dataplane.names import WATCH_TABLES
+from agent.dataplane.drivers.trace_table import TraceTable
+from agent.dataplane.names import WATCH_TABLE
 from agent.diagnostics import packet_format, watch_rules
 from agent.diagnostics.packet_format import Identity
 from agent.linux import sysctl
 from agent.linux.rtnetlink import RTN_LOCAL, RouteSocket
-from agent.nft.table import delete_commands
 from swarm.errors import ExhaustedError, HostError, NotFoundError, SwarmError
 from swarm.linux.netns import in_netns, open_netns, own_netns
-from swarm.linux.nftables import Nftables
-from swarm.linux.userns import set_buffer
 from swarm.reports.packets import (
     Hook,
     Namespace,
@@ -35,14 +32,12 @@ from swarm.reports.packets import (
 )
 from swarm.util.ip import IPAddress
 
-MAX_WATCHES: Final = len(WATCH_TABLES)
+MAX_WATCHES: Final = 4
 """Maximum number of runs that a node follows at the same time."""
 
 LEASE: Final = 60.0
 """Seconds after which a watch ends if its client has gone away."""
 
-_BUFFER: Final = 16 << 20
-"""Bytes of trace events that the kernel keeps for one namespace."""
 _HOOKS: Final = frozenset(map(str, Hook))
 _SELECTS_CLIENTS: Final = re.compile(r"saddr|\bset\b|limit|recent|geoip")
 """Matches the text of the rules whose verdict can depend on who the client is."""
@@ -68,46 +63,37 @@ class _Observer:
     An empty ``path`` stands for the host's namespace.
     """
 
-    def __init__(self, namespace: Namespace, path: str, run: int, table: str) -> None:
+    def __init__(self, namespace: Namespace, path: str, run: int, table: TraceTable) -> None:
         self.namespace = namespace
-        self.is_complete = True
+        self.table = table
         self._run = run
-        self._table = table
         self._progress: dict[Identity, _Progress] = {}
         self._rules: dict[tuple[str, str, int | None], tuple[str, bool]] = {}
         with contextlib.ExitStack() as stack:
             self._netns = open_netns(path) if path else own_netns()
             stack.callback(os.close, self._netns)
             with in_netns(self._netns):
-                self._nft = stack.enter_context(Nftables())
                 self._routes = stack.enter_context(RouteSocket())
-                self._events = stack.enter_context(nftrace.listen())
-            set_buffer(self._events, socket.SO_RCVBUF, _BUFFER)
+                stack.callback(table.close)
+                table.open()
             self._resources = stack.pop_all()
 
     def addresses(self) -> list[IPAddress]:
         return [address.ip for _, address in self._routes.addresses()]
 
-    def start(self, commands: list[str]) -> None:
-        # A daemon that was killed during a run has left its table.
-        self._nft.run("\n".join((*delete_commands(f"inet {self._table}"), *commands)))
-
     def close(self) -> None:
-        with self._resources, contextlib.suppress(HostError):
-            self._nft.run("\n".join(delete_commands(f"inet {self._table}")))
+        self._resources.close()
 
     def read(self) -> list[Sighting]:
         """Return how far each packet has got by now."""
-        events, is_complete = nftrace.read(self._events)
-        self.is_complete &= is_complete
-        for event in events:
+        for event in self.table.read():
             identity = packet_format.identify(event.packet.protocol, event.packet.transport)
             if identity is not None and packet_format.run_of(identity.token) == self._run:
                 self._note(identity, event)
         return [self._sighting(*item) for item in self._progress.items()]
 
     def _note(self, identity: Identity, event: nftrace.Event) -> None:
-        is_hook = event.table == self._table and event.chain in _HOOKS
+        is_hook = event.table == self.table.name and event.chain in _HOOKS
         progress = self._progress.get(identity)
         if progress is None:
             if is_hook:
@@ -157,8 +143,8 @@ class _Observer:
         if key not in self._rules:
             may_select = True
             with contextlib.suppress(HostError):  # The library cannot list every table.
-                may_select = bool(_SELECTS_CLIENTS.search(self._nft.script(table)))
-            self._rules[key] = nftrace.describe(self._nft, drop), may_select
+                may_select = bool(_SELECTS_CLIENTS.search(self.table.nft.script(table)))
+            self._rules[key] = nftrace.describe(self.table.nft, drop), may_select
         return self._rules[key]
 
     def _routing_fault(self, packet: nftrace.TracedPacket) -> str:
@@ -223,16 +209,13 @@ class _Watch:
         namespace = watched.namespace
         if namespace not in paths:
             raise NotFoundError("the container or network is no longer on this node")
-        commands = watch_rules.commands(
-            f"inet {self.table}",
-            self._run,
-            watched,
-            is_ingress=namespace.network_id == ingress_id,
-            guarded=guarded,
+        is_ingress = namespace.network_id == ingress_id
+        rules, chains = watch_rules.build(
+            self._run, watched, is_ingress=is_ingress, guarded=guarded
         )
-        observer = _Observer(namespace, paths[namespace], self._run, self.table)
+        table = TraceTable(self.table, rules, chains)
+        observer = _Observer(namespace, paths[namespace], self._run, table)
         self._observers[namespace] = observer
-        observer.start(commands)
         return observer
 
     def read(self) -> WatchFacts:
@@ -240,7 +223,7 @@ class _Watch:
         with self._lock:
             for namespace, observer in self._observers.items():
                 sightings += observer.read()
-                if not observer.is_complete:
+                if not observer.table.is_complete:
                     self._unwatched[namespace] = "the kernel has discarded trace events"
             return self._facts(sightings)
 
@@ -264,7 +247,7 @@ class Watches:
 
     def __init__(self) -> None:
         self._watches: dict[int, tuple[_Watch, asyncio.TimerHandle]] = {}
-        self._free = list(WATCH_TABLES)
+        self._free = [f"{WATCH_TABLE}{slot}" for slot in range(MAX_WATCHES)]
 
     async def start(
         self, question: WatchQuestion, paths: Mapping[Namespace, str], ingress_id: str

@@ -1,30 +1,22 @@
-"""Finds the firewall rule that drops tunnel packets.
-
-A temporary table has the kernel trace the packets between this node and selected peers, and the
-path probes from any other address.
-"""
+"""Finds the firewall rules that drop tunnel packets, with a :class:`TraceTable`."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
 from agent.dataplane.drivers import nftrace
-from agent.dataplane.names import TUNNEL_TABLE, WATCH_TABLES
+from agent.dataplane.drivers.trace_table import TraceTable
+from agent.dataplane.names import TUNNEL_TABLE
 from agent.dataplane.plan.matches import any_vni
 from agent.dataplane.plan.probe_packet import PROBE_VNI
-from agent.nft.table import delete_commands
-from swarm.linux.nftables import Nftables
+from swarm.reports.packets import Hook
 from swarm.util.ip import IPAddress
-
-TABLE: Final = "inet overswarm-trace"
 
 MAX_REJECTED: Final = 10
 """Maximum number of rejected senders in a trace."""
-
-_DELETE: Final = "\n".join(delete_commands(TABLE))
 
 
 @dataclass(slots=True)
@@ -42,33 +34,20 @@ class Trace:
     rejected: set[IPAddress] = field(default_factory=set)
 
 
-def start(nft: Nftables, port: int, peers: Collection[IPAddress]) -> None:
-    """Trace the VXLAN and ESP packets between this host and other nodes."""
-    lines = [_DELETE, f"add table {TABLE}"]
-    for hook, end in (("prerouting", "saddr"), ("output", "daddr")):
-        lines.append(f"add chain {TABLE} {hook} {{ type filter hook {hook} priority -400; }}")
+def rules(port: int, peers: Collection[IPAddress]) -> Iterator[str]:
+    """Yield the rules that trace VXLAN and ESP from and to ``peers``, and anybody's path probes."""
+    for hook, end in ((Hook.ARRIVED, "saddr"), (Hook.SENT, "daddr")):
         for peer in peers:
             family = "ip" if peer.version == 4 else "ip6"
-            rule = f"add rule {TABLE} {hook} {family} {end} {peer}"
-            lines.append(f"{rule} udp dport {port} meta nftrace set 1")
-            lines.append(f"{rule} meta l4proto 50 meta nftrace set 1")
-    any_probe = f"udp dport {port} {any_vni([PROBE_VNI])}"
-    lines.append(f"add rule {TABLE} prerouting {any_probe} meta nftrace set 1")
-    nft.run("\n".join(lines))
+            yield f"{hook} {family} {end} {peer} udp dport {port} meta nftrace set 1"
+            yield f"{hook} {family} {end} {peer} meta l4proto 50 meta nftrace set 1"
+    yield f"{Hook.ARRIVED} udp dport {port} {any_vni([PROBE_VNI])} meta nftrace set 1"
 
 
-def remove_leftovers(nft: Nftables) -> None:
-    """Remove the host's tables for tracing, which an agent that was killed may have left."""
-    tables = (TABLE, *(f"inet {name}" for name in WATCH_TABLES))
-    nft.run("\n".join(command for table in tables for command in delete_commands(table)))
-
-
-def finish(nft: Nftables, sock: socket.socket, peers: Collection[IPAddress]) -> Trace:
-    """Stop tracing, and return the results for the given peers."""
-    nft.run(_DELETE)
+def read(table: TraceTable, peers: Collection[IPAddress]) -> Trace:
+    """Return what a table with those rules has seen."""
     trace = Trace()
-    events, _ = nftrace.read(sock)
-    for event in events:
+    for event in table.read():
         source, destination = event.packet.source, event.packet.destination
         if event.packet.protocol not in {socket.IPPROTO_UDP, socket.IPPROTO_ESP}:
             continue  # The doctor may be following its test packets at the same time.
@@ -78,7 +57,7 @@ def finish(nft: Nftables, sock: socket.socket, peers: Collection[IPAddress]) -> 
             continue
         if source in peers or destination in peers:
             peer = source if source in peers else destination
-            trace.drops.setdefault(peer, set()).add(nftrace.describe(nft, event))
+            trace.drops.setdefault(peer, set()).add(nftrace.describe(table.nft, event))
         elif event.table == TUNNEL_TABLE and len(trace.rejected) < MAX_REJECTED:
             trace.rejected.add(source)
     return trace

@@ -3,13 +3,18 @@
 import asyncio
 import socket
 import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.waiting import until
+from support.waiting import eventually, until
 
-from agent.diagnostics import packet_sender, watches
+from agent.dataplane.drivers import trace_table
+from agent.diagnostics import connections, packet_sender, watches
 from swarm.errors import ExhaustedError, InvalidArgumentError, NotFoundError
 from swarm.linux.netns import in_netns
+from swarm.linux.nftables import Nftables
+from swarm.reports.facts import Target
 from swarm.reports.packets import (
     MAX_PACKETS,
     TOKEN_BITS,
@@ -106,6 +111,82 @@ async def test_watches_are_limited_and_end_by_themselves(box, monkeypatch):
     await until(lambda: not run(box, "nft list tables"))
     with pytest.raises(NotFoundError):
         await following.read(RUN)
+
+
+KILLED_DAEMON = """
+import os
+from agent.dataplane.drivers.trace_table import TraceTable
+table = TraceTable("overswarm-watch0", [], {})
+table.open()
+print(table.nft.tables(), flush=True)
+os.kill(os.getpid(), 9)
+"""
+
+
+def test_a_table_ends_with_a_daemon_that_is_killed(box):
+    if subprocess.call(["nsenter", f"--net={box}", "nft", "table inet t { flags owner; }"]):
+        pytest.skip("tables cannot have an owner")
+    command = ["nsenter", f"--net={box}", sys.executable, "-c", KILLED_DAEMON]
+    daemon = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+    assert (daemon.returncode, daemon.stdout) == (-9, "[('inet', 'overswarm-watch0')]\n")
+    eventually(lambda: run(box, "nft list tables"), lambda tables: not tables)
+
+
+async def test_a_table_needs_no_owner_and_replaces_a_leftover(box, monkeypatch):
+    real = Nftables.run  # An old nftables rejects the flag like any other unknown word.
+    monkeypatch.setattr(Nftables, "run", lambda nft, text: real(nft, text.replace("owner", "odd")))
+    run(box, "nft 'table inet overswarm-watch0 { chain stale {}; }'")
+    following = watches.Watches()
+    assert not (await start(following, box)).unwatched
+    listing = run(box, "nft list ruleset")
+    await following.stop(RUN)
+    assert "nftrace" in listing
+    assert "stale" not in listing
+    assert not run(box, "nft list tables")
+
+
+def test_only_our_leftovers_are_removed(box):
+    for name in ("overswarm-watch3", "overswarm-watch-tunnels", "overswarm-trace", "overswarm"):
+        run(box, f"nft add table inet {name}")
+    with in_netns(box), Nftables() as nft:
+        trace_table.remove_leftovers(nft)
+        assert nft.tables() == [("inet", "overswarm")]
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
+async def test_a_full_size_ping_has_the_size_of_the_mtu(box, address):
+    chain = "chain c { type filter hook output priority 0; meta length != 1401 drop; }"
+    run(box, f"ip link set lo mtu 1401; nft 'table inet mine {{ {chain}; }}'")
+    place = connections.Place(netns=box, interface="lo")
+    full = await connections.connect(place, Target(protocol="icmp", host=address, full_size=True))
+    small = await connections.connect(place, Target(protocol="icmp", host=address))
+    assert (full.error, small.error) == ("", "Operation not permitted")
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp", "icmp"])
+async def test_a_silent_target_gives_no_answer(box, protocol, monkeypatch):
+    monkeypatch.setattr(connections, "TIMEOUT", 0.1)
+    run(box, "nft 'table inet mine { chain c { type filter hook input priority 0; drop; }; }'")
+    target = Target(protocol=protocol, host="127.0.0.1", port=80)
+    assert (await connections.connect(connections.Place(netns=box), target)).error == "no answer"
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp", "icmp", "dns"])
+async def test_waiting_for_a_thread_does_not_use_up_the_timeout(box, protocol, monkeypatch):
+    loop = asyncio.get_running_loop()
+    now, late = loop.time, 0
+
+    class BusyPool(ThreadPoolExecutor):
+        def submit(self, *args):
+            nonlocal late
+            late += 10 * connections.TIMEOUT
+            return super().submit(*args)
+
+    monkeypatch.setattr(loop, "time", lambda: now() + late)
+    loop.set_default_executor(BusyPool())
+    target = Target(protocol=protocol, host="web" if protocol == "dns" else "127.0.0.1", port=80)
+    facts = await connections.connect(connections.Place(netns=box), target)
+    assert facts.error == ("" if protocol == "icmp" else "Connection refused")
 
 
 async def test_what_has_ended_is_reported(box):

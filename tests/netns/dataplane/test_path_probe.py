@@ -109,7 +109,7 @@ def test_a_cancelled_examination_leaves_no_tracing(
 ) -> None:
     site = ProbedNodes(world, network)
     site.switch.sh("ip link set p2 down")
-    assert "overswarm-trace" not in site.one.call(dataplanes.cancel_examination, after)
+    assert "overswarm-watch" not in site.one.call(dataplanes.cancel_examination, after)
 
 
 def test_a_device_with_wrong_checksums_is_found(world: Overlay, network: Any) -> None:
