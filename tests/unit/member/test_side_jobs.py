@@ -17,6 +17,24 @@ def test_a_failure_is_reported_briefly_and_for_a_while(monkeypatch):
     assert jobs.problems() == ()
 
 
+async def test_a_job_is_started_again_after_each_error_until_it_returns(monkeypatch):
+    monkeypatch.setattr(side_jobs, "PAUSE", (0.001, 0.001))
+    jobs = SideJobs()
+    jobs.is_isolating = True
+    errors = [KeyError("second"), KeyError("first")]
+    runs = []
+
+    async def work():
+        runs.append(len(errors))
+        if errors:
+            raise errors.pop()
+
+    await asyncio.wait_for(jobs.run(SideJob.FLOWS, work), 30)
+    assert runs == [2, 1, 0]
+    (problem,) = jobs.problems()
+    assert "KeyError('second')" in problem.text
+
+
 async def test_a_job_that_fails_while_it_is_cancelled_is_not_started_again():
     jobs = SideJobs()
     jobs.is_isolating = True
