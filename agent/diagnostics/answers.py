@@ -153,7 +153,8 @@ class Answers:
             return Facts(survey=facts)
         if question.clients is not None:
             servers = _limited(question.clients.servers)
-            return Facts(clients=tuple(find_clients(member.networks().local, servers)))
+            preferred = set(question.clients.preferred)
+            return Facts(clients=tuple(find_clients(member.networks().local, servers, preferred)))
         if question.send is not None:
             return Facts(replies=await self._packets.send(member.networks(), question.send))
         if question.watch is not None:

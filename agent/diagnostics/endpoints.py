@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from agent.networks import Attachment, LocalNetwork
 from agent.networks.attachment import Exposure
@@ -40,10 +40,13 @@ def describe_endpoint(local: LocalNetworks, attachment: Attachment) -> EndpointF
     )
 
 
-def find_clients(local: LocalNetworks, servers: Iterable[ServerAddress]) -> Iterator[ClientFacts]:
+def find_clients(
+    local: LocalNetworks, servers: Iterable[ServerAddress], preferred: Collection[str]
+) -> Iterator[ClientFacts]:
     """Yield a container for each server that may connect to it.
 
-    The choice is the same each time, so that a repeated test takes the same path.
+    The choice is the same each time, so that a repeated test takes the same path. Containers whose
+    IDs are in ``preferred`` come first, even if others have started since.
     """
     backends: dict[str, dict[IPAddress, str]] = {}
     for server in servers:
@@ -55,7 +58,7 @@ def find_clients(local: LocalNetworks, servers: Iterable[ServerAddress]) -> Iter
             rows = network.endpoints.rows.values()
             serving = (row for row in rows if not row.record.service_disabled)
             backends[network.id] = {row.ip: row.record.service_id for row in serving}
-        yield _find_client(local, network, server, backends[network.id])
+        yield _find_client(local, network, server, backends[network.id], preferred)
 
 
 def _find_client(
@@ -63,14 +66,16 @@ def _find_client(
     network: LocalNetwork,
     server: ServerAddress,
     backends: dict[IPAddress, str],
+    preferred: Collection[str],
 ) -> ClientFacts:
     address = parse_address(server.address)
 
-    def rank(client: Attachment) -> tuple[bool, int]:
+    def rank(client: Attachment) -> tuple[bool, bool, int]:
         is_replica = client.service is not None and client.service.service_id == backends.get(
             address
         )
-        return is_replica, zlib.crc32(f"{client.endpoint_id} {address}".encode())
+        spread = zlib.crc32(f"{client.endpoint_id} {address}".encode())
+        return client.shown_id not in preferred, is_replica, spread
 
     is_refused = False
     for client in sorted(network.attachments.values(), key=rank):
@@ -91,4 +96,4 @@ def _find_client(
             has_policy=policy is not None,
             is_backend=address in backends,
         )
-    return ClientFacts(is_refused=is_refused)
+    return ClientFacts(is_refused=is_refused, has_policy=is_refused, is_backend=address in backends)

@@ -145,6 +145,7 @@ class ServerAddress:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientsQuestion:
     servers: tuple[ServerAddress, ...] = ()
+    preferred: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,6 +6,7 @@ Start with ``rounds``, which repeats these steps for whatever has failed:
 2. ``interior`` judges what that shows without a packet, such as a task that is no backend.
 3. The ``plan_*`` modules choose the packets, and :mod:`swarmctl.diagnose.paths.follow` sends them.
 4. ``verdicts`` judges what has become of them.
+5. ``retests`` decides which of the earlier problems remain.
 
 ``model`` has the types that these share, and ``report`` turns the results into checks.
 ``docs/reference/doctor.md`` describes the tests for users.

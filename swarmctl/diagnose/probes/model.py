@@ -61,6 +61,27 @@ class SurveyedTask:
         return f"{self.facts.name} on {self.node.name}"
 
 
+@dataclass(slots=True)
+class Survey:
+    """The nodes that have answered with their tasks, and the others' errors by node ID."""
+
+    nodes: list[SurveyedNode] = field(default_factory=list)
+    tasks: list[SurveyedTask] = field(default_factory=list)
+    errors: dict[str, str] = field(default_factory=dict)
+
+    def has_ended(self, task: SurveyedTask) -> bool:
+        """Return whether a node that was asked about a task has answered without it."""
+        is_listed = any(other.facts.id == task.facts.id for other in self.tasks)
+        return not is_listed and task.node.id not in self.errors
+
+    def has_examined(self, task: SurveyedTask) -> bool:
+        """Return whether a node has looked into a task, or has found that it has ended."""
+        has_failed = any(
+            other.facts.error for other in self.tasks if other.facts.id == task.facts.id
+        )
+        return not has_failed and task.node.id not in self.errors
+
+
 class Server(NamedTuple):
     """A task's address on one of its networks, and the port at which it is tested."""
 
@@ -76,18 +97,41 @@ class Client(NamedTuple):
     facts: ClientFacts
 
 
+@dataclass(slots=True)
+class Clients:
+    """The nodes' answers about the containers that may use some servers.
+
+    Attributes:
+        offers: each server's clients, one for each node, and the best first. An offer without an
+            endpoint says that a policy refuses all of that node's containers.
+        answered: the IDs of the nodes that have answered.
+        silent: the names of the nodes that were asked, but have not.
+        is_partial: some nodes of the swarm were not asked.
+    """
+
+    offers: dict[Server, list[Client]] = field(default_factory=dict)
+    answered: set[str] = field(default_factory=set)
+    silent: set[str] = field(default_factory=set)
+    is_partial: bool = False
+
+    def admitted(self, server: Server) -> list[Client]:
+        return [client for client in self.offers[server] if client.facts.endpoint is not None]
+
+
 class Subject(NamedTuple):
     """What one test is about. It identifies the test from one round to the next.
 
     Attributes:
         task_id: empty if the load balancer chooses the task.
         detail: tells apart the tests of one task or service.
+        client: the ID of the client's node, in a test on an overlay network.
     """
 
     topic: Topic
     service: str
     task_id: str = ""
     detail: str = ""
+    client: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,6 +2,7 @@
 
 The first round is quick. The later ones repeat what has failed, with a new survey, so a task that
 was starting or stopping raises no alarm. They also follow the packets along their whole path.
+``retests`` decides what they have settled.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import itertools
 import random
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -24,9 +25,11 @@ from swarmctl.diagnose.paths.follow import follow
 from swarmctl.diagnose.paths.packets import Cause, Ending, Outcome
 from swarmctl.diagnose.probes import plan, plan_outbound, plan_overlay, plan_published, verdicts
 from swarmctl.diagnose.probes.interior import judge_task
-from swarmctl.diagnose.probes.model import Probe, Result, Subject, untested
+from swarmctl.diagnose.probes.model import Clients, Probe, Result, Subject, Survey, untested
+from swarmctl.diagnose.probes.plan_overlay import Coverage
 from swarmctl.diagnose.probes.report import report
-from swarmctl.diagnose.probes.survey import Survey, find_clients, take_survey
+from swarmctl.diagnose.probes.retests import Finding, Round, needs_last_round, settle
+from swarmctl.diagnose.probes.survey import find_clients, take_survey
 from swarmctl.diagnose.trace import find_cause
 from swarmctl.text import listed
 
@@ -35,6 +38,9 @@ MAX_TASKS: Final = MAX_SURVEYED
 
 MAX_ENTRANCES: Final = 200
 """The same for the ports of the routing mesh, counted on every node."""
+
+MAX_FURTHER_CLIENTS: Final = 200
+"""The same for the tests of a task's port from further nodes, after the first."""
 
 PAUSE: Final = 2.0
 """Seconds before the last round, in which changes can reach all nodes."""
@@ -75,6 +81,16 @@ def sample(tasks: Sequence[Task], count: int) -> list[Task]:
         by_service[task.service_id].append(task)
     in_turn = itertools.chain.from_iterable(itertools.zip_longest(*by_service.values()))
     return list(itertools.islice(filter(None, in_turn), count))
+
+
+def _with_client(result: Result, probe: Probe, outcome: Outcome) -> Result:
+    """Name the client's node in a problem, unless the packets end inside the server's task."""
+    if not (result.is_problem and probe.subject.client):
+        return result
+    seen = outcome.back or outcome.there
+    if seen and seen[-1].hop in probe.tasks:
+        return result
+    return replace(result, title=f"{result.title} for a client on {probe.journey.path[0].node}")
 
 
 class _Tester:
@@ -133,7 +149,10 @@ class _Tester:
             task_ids = defaultdict(list)
             for task in tasks:
                 task_ids[task.node_id].append(task.id)
-        survey = self._survey(task_ids)
+        survey = take_survey(self._nodes, self._addresses, task_ids, self._service)
+        self._errors |= survey.errors
+        for node_id in survey.errors:
+            del self._addresses[node_id]
         for task in tasks or ():
             if task.node_id in self._errors:
                 self._untested[task.node_id].add(task.service_annotations.name)
@@ -141,59 +160,59 @@ class _Tester:
             total = sum(node.facts.task_count for node in survey.nodes)
             self.note_sample("tasks", len(survey.tasks), total)
         self._has_tasks |= bool(survey.tasks)
-        results = self._round(survey, None)
-        results = self._repeat(survey, results)
-        if any(result.status is Status.FAILED for result in results):
+        findings = self._repeat(survey, self._round(survey, None).findings)
+        if needs_last_round(findings):
             time.sleep(PAUSE)
-            results = self._repeat(survey, results)
-        return results
+            findings = self._repeat(survey, findings)
+        return [finding.reported() for finding in findings]
 
-    def _survey(self, task_ids: Mapping[str, Collection[str]] | None) -> Survey:
-        survey = take_survey(self._nodes, self._addresses, task_ids, self._service)
-        self._errors |= survey.errors
-        for node_id in survey.errors:
-            del self._addresses[node_id]
-        return survey
-
-    def _repeat(self, first: Survey, results: list[Result]) -> list[Result]:
-        """Replace the problems among the results with the results of another round."""
-        subjects = {result.subject for result in results if result.is_problem}
-        if not subjects:
-            return results
-        services = {subject.service for subject in subjects}
+    def _repeat(self, first: Survey, findings: Sequence[Finding]) -> Sequence[Finding]:
+        """Test the problems among the findings again, and return the findings that then hold."""
+        problems = [finding for finding in findings if finding.result.is_problem]
+        if not problems:
+            return findings
+        services = {problem.result.subject.service for problem in problems}
         suspects = [task for task in first.tasks if task.facts.service in services]
         task_ids = defaultdict(list)
         for task in suspects:
             task_ids[task.node.id].append(task.facts.id)
-        survey = self._survey(task_ids)
-        for task in suspects:
-            if task.node.id in survey.errors:
-                self._untested[task.node.id].add(task.facts.service)
-        return [it for it in results if not it.is_problem] + self._round(survey, subjects)
+        survey = take_survey(self._nodes, self._addresses, task_ids, self._service)
+        return settle(findings, suspects, self._round(survey, problems))
 
-    def _round(self, survey: Survey, subjects: Collection[Subject] | None) -> list[Result]:
-        """Test everything quickly, or only ``subjects`` thoroughly."""
-        planned = self._plan(survey, subjects)
+    def _round(self, survey: Survey, problems: Sequence[Finding] | None) -> Round:
+        """Test everything quickly, or only the subjects of ``problems`` thoroughly."""
+        subjects = None if problems is None else {problem.result.subject for problem in problems}
+        earlier = (problem.probe for problem in problems or () if problem.probe)
+        senders = {probe.journey.packet.container_id for probe in earlier if probe.subject.client}
+        tasks = [task for task in survey.tasks if not task.facts.error]
+        servers = [server for task in tasks for server in plan_overlay.servers_of(task)]
+        clients = find_clients(self._nodes, survey.nodes, servers, senders)
+        planned = self._plan(survey, clients, subjects)
         wanted = [it for it in planned if subjects is None or it.subject in subjects]
         probes = [it for it in wanted if isinstance(it, Probe)]
         journeys = [probe.journey for probe in probes]
         outcomes = follow(self._nodes, journeys, is_thorough=subjects is not None)
-        results = [it for it in wanted if isinstance(it, Result)]
+        findings = [Finding(it) for it in wanted if isinstance(it, Result)]
         for probe, outcome in zip(probes, outcomes, strict=True):
-            results.append(self._judge(probe, outcome))
-        return results
+            result = _with_client(self._judge(probe, outcome), probe, outcome)
+            findings.append(Finding(result, probe, is_unexplained=bool(outcome.blind_spot)))
+        return Round(survey, clients, findings)
 
-    def _plan(self, survey: Survey, subjects: Collection[Subject] | None) -> Iterator[plan.Planned]:
+    def _plan(
+        self, survey: Survey, clients: Clients, subjects: Collection[Subject] | None
+    ) -> Iterator[plan.Planned]:
         for task in survey.tasks:
             yield from judge_task(task)
         tasks = [task for task in survey.tasks if not task.facts.error]
         for task in tasks:
             yield from plan_outbound.plan_way_out(task)
             yield from plan_published.plan_ports(task, survey.nodes)
-        servers = [server for task in tasks for server in plan_overlay.servers_of(task)]
-        yield from plan_overlay.plan_overlay(
-            servers, *find_clients(self._nodes, survey.nodes, servers)
-        )
+        if subjects is not None:
+            yield from plan_overlay.plan_overlay(clients, Coverage.ALL)
+        elif self._service:
+            yield from plan_overlay.plan_overlay(clients, Coverage.NODES)
+        else:
+            yield from self._sample_clients(plan_overlay.plan_overlay(clients, Coverage.SERVICE))
         entrances = plan_published.entrances(tasks, survey.nodes)
         if subjects is not None:
             entrances = [it for it in entrances if it.subject in subjects]
@@ -204,6 +223,22 @@ class _Tester:
             entrances = random.sample(entrances, MAX_ENTRANCES)
         for entrance in entrances:
             yield from plan_published.plan_entrance(entrance, survey.nodes)
+
+    def _sample_clients(self, planned: Iterable[plan.Planned]) -> Iterator[plan.Planned]:
+        """Yield each server's first test, and a sample of those from further nodes."""
+        tested = set()
+        further = []
+        for test in planned:
+            server = test.subject._replace(client="")
+            if isinstance(test, Probe) and server in tested:
+                further.append(test)
+            else:
+                tested.add(server)
+                yield test
+        self.note_sample(
+            "further nodes with a service's clients", MAX_FURTHER_CLIENTS, len(further)
+        )
+        yield from random.sample(further, min(len(further), MAX_FURTHER_CLIENTS))
 
     def _judge(self, probe: Probe, outcome: Outcome) -> Result:
         subject = probe.subject

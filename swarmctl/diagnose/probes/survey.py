@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import zlib
-from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from swarm.reports.facts import (
@@ -15,7 +14,14 @@ from swarm.reports.facts import (
     SurveyQuestion,
 )
 from swarmctl.diagnose.nodes import Nodes
-from swarmctl.diagnose.probes.model import Client, Server, SurveyedNode, SurveyedTask
+from swarmctl.diagnose.probes.model import (
+    Client,
+    Clients,
+    Server,
+    Survey,
+    SurveyedNode,
+    SurveyedTask,
+)
 from swarmctl.text import natural
 
 MAX_SERVERS: Final = 500
@@ -23,15 +29,6 @@ MAX_SERVERS: Final = 500
 
 _NO_TASK: Final = "-"
 """A task ID that matches none, because an empty list would match all."""
-
-
-@dataclass(slots=True)
-class Survey:
-    """The nodes that have answered with their tasks, and the others' errors by node ID."""
-
-    nodes: list[SurveyedNode] = field(default_factory=list)
-    tasks: list[SurveyedTask] = field(default_factory=list)
-    errors: dict[str, str] = field(default_factory=dict)
 
 
 def take_survey(
@@ -70,25 +67,34 @@ def take_survey(
 
 
 def find_clients(
-    nodes: Nodes, surveyed: Sequence[SurveyedNode], servers: Sequence[Server]
-) -> tuple[dict[Server, Client], set[Server]]:
-    """Choose a client for each server, on another node if possible.
-
-    Also return the servers for which a policy has refused a container.
-    """
+    nodes: Nodes,
+    surveyed: Sequence[SurveyedNode],
+    servers: Sequence[Server],
+    preferred: Collection[str] = (),
+) -> Clients:
+    """Ask each node for a client of each server. ``preferred`` has the IDs of earlier clients."""
     by_id = {node.id: node for node in surveyed}
-    candidates: dict[Server, list[Client]] = defaultdict(list)
-    refused = set()
+    clients = Clients(
+        offers={server: [] for server in servers},
+        answered=set(by_id),
+        is_partial=len(surveyed) != len(nodes.all),
+    )
     for start in range(0, len(servers), MAX_SERVERS):
         batch = servers[start : start + MAX_SERVERS]
-        question = ClientsQuestion(servers=tuple(map(_address_of, batch)))
+        question = ClientsQuestion(
+            servers=tuple(map(_address_of, batch)), preferred=tuple(sorted(preferred))
+        )
         for answer in nodes.ask(Question(clients=question), *by_id):
-            for server, facts in zip(batch, answer.facts.clients, strict=False):
-                if facts.endpoint is not None:
-                    candidates[server].append(Client(by_id[answer.node_id], facts))
-                elif facts.is_refused:
-                    refused.add(server)
-    return {server: _choose(server, found) for server, found in candidates.items()}, refused
+            if len(answer.facts.clients) != len(batch):
+                clients.answered.discard(answer.node_id)
+                clients.silent.add(answer.node)
+                continue
+            for server, facts in zip(batch, answer.facts.clients, strict=True):
+                if facts.endpoint is not None or facts.is_refused:
+                    clients.offers[server].append(Client(by_id[answer.node_id], facts))
+    for server, offers in clients.offers.items():
+        offers.sort(key=partial(_rank, server))
+    return clients
 
 
 def _address_of(server: Server) -> ServerAddress:
@@ -100,14 +106,9 @@ def _address_of(server: Server) -> ServerAddress:
     )
 
 
-def _choose(server: Server, clients: Sequence[Client]) -> Client:
-    """Return the same client each time, but not the same node for all servers."""
-
-    def rank(client: Client) -> tuple[bool, bool, int]:
-        is_replica = (
-            client.facts.endpoint and client.facts.endpoint.service == server.endpoint.service
-        )
-        spread = zlib.crc32(f"{client.node.id} {server.address}".encode())
-        return client.node == server.task.node, bool(is_replica), spread
-
-    return min(clients, key=rank)
+def _rank(server: Server, client: Client) -> tuple[bool, bool, int]:
+    """Prefer another node and another service, but not the same node for all servers."""
+    endpoint = client.facts.endpoint
+    is_replica = endpoint is not None and endpoint.service == server.endpoint.service
+    spread = zlib.crc32(f"{client.node.id} {server.address}".encode())
+    return client.node == server.task.node, is_replica, spread

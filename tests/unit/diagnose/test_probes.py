@@ -29,6 +29,7 @@ from swarmctl.diagnose.probes import (
 from swarmctl.diagnose.probes.interior import judge_task
 from swarmctl.diagnose.probes.model import (
     Client,
+    Clients,
     Probe,
     Result,
     Subject,
@@ -36,6 +37,7 @@ from swarmctl.diagnose.probes.model import (
     SurveyedTask,
     Topic,
 )
+from swarmctl.diagnose.probes.plan_overlay import Coverage
 
 
 def node(number, **facts):
@@ -86,7 +88,7 @@ def all_probes(tested, nodes=NODES, client=CLIENT):
     servers = list(plan_overlay.servers_of(tested))
     planned = [
         *plan_published.plan_ports(tested, nodes),
-        *plan_overlay.plan_overlay(servers, dict.fromkeys(servers, client), ()),
+        *plan_overlay.plan_overlay(Clients({it: [client] for it in servers}), Coverage.NODES),
     ]
     for entrance in plan_published.entrances([tested], nodes):
         planned += plan_published.plan_entrance(entrance, nodes)
@@ -300,7 +302,7 @@ def test_a_backend_that_the_clients_node_lacks_is_a_failure():
     (server,) = plan_overlay.servers_of(task())
     results = [
         it
-        for it in plan_overlay.plan_overlay([server], {server: client}, ())
+        for it in plan_overlay.plan_overlay(Clients({server: [client]}), Coverage.NODES)
         if isinstance(it, Result)
     ]
     assert [(it.status, it.fault) for it in results] == [(Status.FAILED, "stale")]
