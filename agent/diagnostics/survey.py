@@ -25,6 +25,7 @@ from agent.networks import Attachment, Networks, Stage
 from agent.networks.network import is_overlay
 from agent.ports.claims import Port
 from agent.ports.hostports import HostPort
+from agent.tasks.spec import spec_digest
 from swarm.contract import TASK_LABEL
 from swarm.errors import PreconditionError, SwarmError
 from swarm.model import PortConfig, PublishMode, Task
@@ -96,7 +97,10 @@ async def survey(
 
     examined = await asyncio.to_thread(look_inside_all)
     complete = await disk.read(lambda: list(map(with_name_servers, examined)), examined)
-    tasks = await asyncio.gather(*map(_with_lookup, complete))
+    if question.skips_lookups:
+        tasks = [interior.facts for interior in complete]
+    else:
+        tasks = await asyncio.gather(*map(_with_lookup, complete))
     return SurveyFacts(
         tasks=tuple(sorted(tasks, key=lambda task: (task.name, task.id))),
         task_count=len(matching),
@@ -179,6 +183,7 @@ def _describe(networks: Networks, task: Task, container_id: str, listed: Listed)
         missing_networks=tuple(network.spec.annotations.name for network in missing),
         ports=tuple(ports),
         port_count=len(configs),
+        spec_digest=spec_digest(task),
         is_on_host=is_on_host,
         is_paused=listed.get("State") == "paused",
         may_route=may_route(task.spec, task.service_annotations.labels),

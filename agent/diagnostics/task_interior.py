@@ -12,6 +12,7 @@ from agent.diagnostics import listeners
 from agent.diagnostics.processes import Processes, name_servers_of, oldest, stopped_servers
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from agent.linux.rtnetlink import RouteSocket
+from agent.linux.sockets import Listener
 from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
 from swarm.reports.facts import TaskEndpointFacts, TaskFacts, WayOut
@@ -48,23 +49,29 @@ def look_inside(interior: Interior, processes: Processes, other_node: IPAddress 
         entered = contextlib.nullcontext() if task.is_on_host else in_netns(interior.netns)
         with entered, RouteSocket() as netlink:
             listening = listeners.own_listeners()
+            task = _with_servers(task, listening)
             present = {str(address.ip) for _, address in netlink.addresses()}
             if task.way_out == WayOut.OPEN:
                 task = _with_way_out(task, netlink, other_node, host_has_way_out=host_has_way_out)
     except (SwarmError, OSError) as error:
         return replace(interior, facts=replace(task, error=str(error)))
-    targets = {(port.protocol, port.target) for port in task.ports}
-    published = [sock for sock in listening if (sock.protocol, sock.port) in targets]
-    others = [sock for sock in listening if (sock.protocol, sock.port) not in targets]
     pids = [] if task.is_on_host else processes.inside(interior.netns)
     task = replace(
         task,
         endpoints=tuple(_with_present(it, present, interior.bridged) for it in task.endpoints),
-        listeners=listeners.describe(published if task.is_on_host else published + others, {}),
         addresses=tuple(sorted(present)) if len(present) <= MAX_TASK_ADDRESSES else (),
         stopped_servers=stopped_servers(pids, {sock.inode for sock in listening}),
     )
     return replace(interior, facts=task, pid=oldest(pids))
+
+
+def _with_servers(task: TaskFacts, listening: Collection[Listener]) -> TaskFacts:
+    """Add the sockets of the current namespace, beginning with those of published ports."""
+    targets = {(port.protocol, port.target) for port in task.ports}
+    own = [sock for sock in listening if (sock.protocol, sock.port) in targets]
+    if not task.is_on_host:
+        own += (sock for sock in listening if (sock.protocol, sock.port) not in targets)
+    return replace(task, listeners=listeners.describe(own, {}), queues=listeners.queues(own))
 
 
 def with_name_servers(interior: Interior) -> Interior:

@@ -30,6 +30,9 @@ MAX_ANNOUNCEMENTS: Final = 10_000
 MAX_SURVEYED: Final = 200
 """Maximum number of tasks in the answer to a SurveyQuestion."""
 
+MAX_LISTENERS: Final = 100
+"""Maximum number of listeners that are reported for one container."""
+
 MAX_SURVEYED_PORTS: Final = 8
 """Maximum number of published ports that a survey lists for one task."""
 
@@ -132,6 +135,7 @@ class SurveyQuestion:
     task_ids: tuple[str, ...] = ()
     service: str = ""
     node_addresses: tuple[str, ...] = ()
+    skips_lookups: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -188,6 +192,7 @@ class ListenerFacts:
     port: int = 0
     process: str = ""
     waiting: int = 0
+    interface: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -453,6 +458,16 @@ class WayOut(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class QueueFacts:
+    protocol: str = ""
+    port: int = 0
+    length: int = 0
+    connections: tuple[int, ...] = ()
+    taken: int = 0
+    has_losses: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TaskFacts:
     id: str = ""
     name: str = ""
@@ -475,6 +490,8 @@ class TaskFacts:
     name_servers: tuple[str, ...] = ()
     way_out: str = ""
     outside_address: str = ""
+    spec_digest: str = ""
+    queues: tuple[QueueFacts, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,6 +30,16 @@ while True:
     for sock in select.select([tcp, udp], [], [])[0]:
         print("visit", sock.accept()[1] if sock is tcp else sock.recvfrom(99), flush=True)
 """
+HUNG = """
+import socket, time
+tcp = socket.create_server(("", 80))
+udp = socket.socket(type=socket.SOCK_DGRAM)
+udp.bind(("", 53))
+for _ in range(900):
+    udp.sendto(b"?", ("127.0.0.1", 53))
+    socket.create_connection(("127.0.0.1", 80)).close()
+    time.sleep(1)
+"""
 
 
 class Site:
@@ -233,14 +243,15 @@ def test_a_manager_shows_a_workers_own_findings(site):
     assert_lines(lines, "warning firewall : on w1: the nftables chain inet mine c closes all*")
 
 
-def test_a_firewall_between_the_nodes_is_only_a_warning(site):
+def test_a_firewall_between_the_nodes_leaves_a_test_out(site):
     chain = "chain c { type filter hook forward priority 0; tcp dport 8080-8081 drop; }"
     in_switch(site.lab, f"table bridge mine {{ {chain}; }}")
     try:
         report = site.doctor("web")
     finally:
         in_switch(site.lab, "delete table bridge mine")
-    assert_lines(report.problems, "warning published no-answer: *last seen leaving*is unknown*")
+    assert report.problems == []
+    assert_lines(report.untested, "*8080/tcp of web, port 8081/tcp of web from outside*firewall*")
 
 
 def test_trace_says_where_the_packets_end(site):
@@ -265,6 +276,13 @@ def test_a_paused_task_and_a_stopped_server(site):
 
 def test_servers_that_nobody_can_reach(site, extra):
     local = (*HTTPD, "-p", "127.0.0.1:80")
+    options = ("-d", "--name=hung", "--network=blue", "--", sys.executable, "-Sc", HUNG)
+    site.cluster.swarm("m1", "service", "create", *options)
+    first_only = ("sh", "-c", "[ $SLOT = 2 ] || httpd; exec sleep 900")
+    site.create(
+        "pair", "--network=blue", "--replicas=2", "-eSLOT={{.Task.Slot}}", command=first_only
+    )
+    await_running(site.cluster, "hung")
     site.create("local", "-p8082:80", command=local)
     site.create("inner", "--network=blue", command=local)
     site.create("wrong", "-p8083:81", "-p8083:81/udp")
@@ -276,8 +294,11 @@ def test_servers_that_nobody_can_reach(site, extra):
         report.problems,
         "failed published not-listening: *8082/tcp of local: *only at 127.0.0.1*",
         "warning tasks not-listening: port 80/tcp is open only on loopback in inner.1 on w1*",
-        "warning published not-listening: *nothing in wrong.1 on w1 listens on port 81/tcp*",
-        "warning published not-listening: *nothing in wrong.1 on w1 listens on port 81/udp*",
+        "failed published not-listening: *nothing in wrong.1 on w1 listens on port 81/tcp*",
+        "failed published not-listening: *nothing in wrong.1 on w1 listens on port 81/udp*",
+        "failed tasks not-accepting: clients wait at port 80/tcp of hung.1 on *",
+        "failed tasks not-accepting: datagrams wait at port 53/udp of hung.1 on *",
+        "warning overlay not-listening: other replicas listen on port 80/tcp, but not pair.2 on*",
         "warning names unresolved-name: *lists 192.0.2.254 instead of 127.0.0.11 in other.1*",
     )
     assert site.doctor("plain").passed == {"tasks", "published", "outbound"}

@@ -2,7 +2,7 @@
 
 Start with ``path``, which judges each hop, using ``encryption``, ``avoidance`` and ``policy``.
 
-- ``names`` checks the two ends.
+- ``names`` checks the two ends, and ``listeners`` the sockets of the target.
 - ``follow`` has the nodes follow test packets, and ``packets`` says where those have ended.
 - ``addressing``, ``allowlists`` and ``delivery`` handle targets that are not containers.
 - ``foreign`` explains what routers drop for addresses that containers have added, and

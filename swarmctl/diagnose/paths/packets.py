@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from swarm.reports.facts import ListenerFacts
 from swarm.reports.packets import Hook, Namespace, Packet, ReplyFacts, RoutingFault, Sighting
+from swarmctl.diagnose.paths.listeners import find_refusal, is_behind
 
 OWN_TABLES: Final = "overswarm"
 """Name prefix of the agent's nftables tables."""
@@ -137,6 +137,8 @@ class Cause(Enum):
     NO_SERVER = auto()
     WRONG_ADDRESS = auto()
     """The server listens, but not on the packet's destination."""
+    FULL_QUEUE = auto()
+    """The server has too many connections waiting, so its kernel ignores new ones."""
     IN_TRANSIT = auto()
     """It has left one hop, and not arrived at the next."""
     UNKNOWN = auto()
@@ -171,6 +173,7 @@ _FAULTS: Final = {
     Cause.ROUTING: "routing",
     Cause.NO_SERVER: "not-listening",
     Cause.WRONG_ADDRESS: "not-listening",
+    Cause.FULL_QUEUE: "not-accepting",
 }
 
 
@@ -194,6 +197,10 @@ def find_ending(outcome: Outcome, listeners: Sequence[ListenerFacts] = ()) -> En
             return ending
     if (ending := misrouted_reply(arrival, outcome.back)) is not None:
         return ending
+    if not outcome.back and is_behind(listeners, protocol, request.port):
+        text = f"the packets reach {hop}, whose server is behind with its connections"
+        fix = "add replicas if it is overloaded, or restart the container if it hangs"
+        return Ending(hop=hop, cause=Cause.FULL_QUEUE, text=text, fix=fix)
     if not outcome.back:
         return Ending(
             hop=hop, cause=Cause.UNKNOWN, text=f"the packets reach {hop}, which does not answer"
@@ -208,43 +215,12 @@ def find_ending(outcome: Outcome, listeners: Sequence[ListenerFacts] = ()) -> En
 def judge_listeners(
     hop: Hop, listeners: Sequence[ListenerFacts], protocol: str, address: str, port: int
 ) -> Ending | None:
-    """Return why no socket takes the packets to an address and port, or None if one does."""
-    on_port = [sock for sock in listeners if (sock.protocol, sock.port) == (protocol, port)]
-    if any(accepts(sock, address) for sock in on_port):
+    """Return an ending if no socket takes the packets to an address and port."""
+    refusal = find_refusal(hop.within, listeners, protocol, address, port)
+    if refusal is None:
         return None
-    if not on_port:
-        return no_server(hop, listeners, protocol, port)
-    bound = " and ".join(sorted({sock.address for sock in on_port}))
-    return Ending(
-        hop=hop,
-        cause=Cause.WRONG_ADDRESS,
-        text=f"the server {hop.within} listens on port {port}/{protocol} only at {bound}",
-        fix="configure it to listen on " + ("::" if ":" in address else "0.0.0.0"),
-    )
-
-
-def no_server(hop: Hop, listeners: Sequence[ListenerFacts], protocol: str, port: int) -> Ending:
-    text = f"nothing {hop.within} listens on port {port}/{protocol}"
-    if listeners:
-        text += f", only on {listed_ports(listeners)}"
-    fix = "unless that is intended, correct the port, or look for the reason in the task's log"
-    return Ending(hop=hop, cause=Cause.NO_SERVER, text=text, fix=fix)
-
-
-def accepts(sock: ListenerFacts, address: str) -> bool:
-    """Return whether a socket may take packets to an address. One on ``::`` can also take IPv4."""
-    if sock.address in {address, f"::ffff:{address}", "::"}:
-        return True
-    bound = ip_address(sock.address)
-    mapped = getattr(bound, "ipv4_mapped", None) or bound
-    return mapped.version == ip_address(address).version and (
-        mapped.is_unspecified or str(mapped) == address
-    )
-
-
-def listed_ports(listeners: Sequence[ListenerFacts]) -> str:
-    ports = sorted({(sock.port, sock.protocol) for sock in listeners})
-    return ", ".join(f"{port}/{protocol}" for port, protocol in ports[:10])
+    cause = Cause.WRONG_ADDRESS if refusal.has_server else Cause.NO_SERVER
+    return Ending(hop=hop, cause=cause, text=refusal.text, fix=refusal.fix)
 
 
 def misrouted_reply(arrival: Seen, back: Sequence[Seen]) -> Ending | None:

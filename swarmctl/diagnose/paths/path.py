@@ -14,8 +14,9 @@ from swarm.util.ip import MAX_CONTROL_PACKET
 from swarmctl.diagnose.check import Check, Status, data_path_port, failed, passed, unknown, warning
 from swarmctl.diagnose.paths.avoidance import judge_avoidance
 from swarmctl.diagnose.paths.encryption import judge_encrypted_path
+from swarmctl.diagnose.paths.listeners import find_refusal, is_behind, listed_ports
 from swarmctl.diagnose.paths.names import Located, Names
-from swarmctl.diagnose.paths.packets import OWN_TABLES, UNKNOWN, listed_ports
+from swarmctl.diagnose.paths.packets import OWN_TABLES, UNKNOWN
 from swarmctl.diagnose.paths.policy import judge_policy
 
 _PARTS: Final = {
@@ -441,6 +442,9 @@ def _judge_process(path: Path) -> Check:
     port = path.port
     listeners = path.target.endpoint.listeners
     if path.connection is not None and not path.connection.error:
+        if is_behind(listeners, "tcp", port):
+            text = f"the kernel of {name} answers at port {port}, where connections wait"
+            return unknown("process", f"{text}; 'swarm doctor' tests whether the server hangs")
         process = next((sock.process for sock in listeners if sock.port == port), "")
         return passed("process", f"{process or name} accepts connections to port {port}")
     if path.target.endpoint.remote and path.connection is not None:
@@ -454,26 +458,12 @@ def _judge_process(path: Path) -> Check:
         return unknown("process", f"{name}: its node cannot be queried")
     if not port and listeners:
         return passed("process", f"{name} listens on {listed_ports(listeners)}")
-    on_port = [sock for sock in listeners if sock.port == port and sock.protocol == "tcp"]
-    if not on_port:
-        port_text = f"TCP port {port}" if port else "any port"
-        text = f"no process in {name} listens on " + port_text
-        return Check(
-            name="process",
-            status=Status.FAILED if port else Status.WARNING,
-            text=f"{text}, only on {listed_ports(listeners)}" if listeners else text,
-            fault="not-listening",
-            fix=f"start the server: the container's log on {path.target.node} "
-            "may show why it is not running",
-        )
-    if all(sock.address.startswith("127.") or sock.address == "::1" for sock in on_port):
-        return failed(
-            "process",
-            f"{on_port[0].process or name} listens on {on_port[0].address} only, which nobody "
-            "else can reach",
-            "configure it to listen on 0.0.0.0",
-            "not-listening",
-        )
+    if not port:
+        fix = "if it should have a server, restart the container"
+        return warning("process", f"no process in {name} listens on any port", fix, "not-listening")
+    address = path.target.endpoint.addresses[0]
+    if refusal := find_refusal(f"in {name}", listeners, "tcp", address, port):
+        return failed("process", refusal.text, refusal.fix, "not-listening")
     error = "not tested" if path.connection is None else path.connection.error
     return failed(
         "process",

@@ -8,6 +8,7 @@ Start with ``rounds``, which repeats these steps for whatever has failed:
 4. ``verdicts`` judges what has become of them.
 5. ``retests`` decides which of the earlier problems remain.
 
+``servers`` compares replicas and finds dead servers, and ``queues`` finds hung ones.
 ``model`` has the types that these share, and ``report`` turns the results into checks.
 ``docs/reference/doctor.md`` describes the tests for users.
 """

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from ipaddress import ip_address
 
-from swarm.reports.facts import BackendState, ListenerFacts
+from swarm.reports.facts import BackendState
 from swarmctl.diagnose.check import Status
-from swarmctl.diagnose.paths.packets import UNKNOWN, listed_ports
+from swarmctl.diagnose.paths.packets import UNKNOWN
 from swarmctl.diagnose.probes.model import Result, Subject, SurveyedTask, Topic, untested
 from swarmctl.diagnose.probes.outbound import judge_route
+from swarmctl.diagnose.probes.servers import NOT_ACCEPTING, judge_loopback
 
 
 def judge_task(task: SurveyedTask) -> Iterator[Result]:
@@ -60,7 +60,7 @@ def _judge_backend(task: SurveyedTask) -> Iterator[Result]:
 
 
 def _judge_processes(task: SurveyedTask) -> Iterator[Result]:
-    result = replace(_result(task, Topic.TASKS, "process"), fault="not-accepting")
+    result = replace(_result(task, Topic.TASKS, "process"), fault=NOT_ACCEPTING)
     facts = task.facts
     if facts.is_paused:
         yield replace(
@@ -76,37 +76,12 @@ def _judge_processes(task: SurveyedTask) -> Iterator[Result]:
             text=f"a signal has stopped the server {', '.join(facts.stopped_servers)} in {{}}",
             fix=f"run on {task.node.name}: kill -CONT PID, with the PID from 'ps'",
         )
-    elif queued := [sock for sock in facts.listeners if sock.waiting]:
-        yield replace(
-            result,
-            status=Status.WARNING,
-            text=f"connections to port {listed_ports(queued)} wait to be accepted in {{}}",
-            fix=f"the server is overloaded or hangs; read 'swarm service logs {facts.service}'",
-        )
-    elif _is_for_itself(task):
-        yield replace(
-            result,
-            status=Status.WARNING,
-            text=f"port {listed_ports(facts.listeners)} is open only on loopback in {{}}",
-            fix="if other containers should reach it, configure the server to listen on 0.0.0.0",
-            fault="not-listening",
-        )
-
-
-def _is_for_itself(task: SurveyedTask) -> bool:
-    """Return whether a task on an overlay network has servers, but none that others can reach.
-
-    The test of a published port reports that itself.
-    """
-    facts = task.facts
-    if facts.ports or not facts.endpoints:
-        return False
-    return bool(facts.listeners) and all(map(is_loopback, facts.listeners))
-
-
-def is_loopback(sock: ListenerFacts) -> bool:
-    address = ip_address(sock.address)
-    return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+    elif not facts.spec_digest and any(sock.waiting for sock in facts.listeners):
+        # Compatibility with 0.12: those agents do not describe their queues.
+        what, reason = "whether the server in {} hangs", "its node runs an earlier release"
+        yield replace(untested(result.subject, what, reason, str(task)), fault=NOT_ACCEPTING)
+    else:
+        yield from judge_loopback(task)
 
 
 def _judge_reach(task: SurveyedTask) -> Iterator[Result]:
@@ -132,7 +107,10 @@ def _judge_names(task: SurveyedTask) -> Iterator[Result]:
     if facts.lookup is None:
         return
     result = _result(task, Topic.NAMES, "lookup")
-    if facts.lookup.error:
+    if facts.has_own_resolver and facts.may_route:
+        reason = "the task has its own resolver and NET_ADMIN, as a VPN does"
+        yield untested(result.subject, "the lookups of {}", reason)
+    elif facts.lookup.error:
         yield replace(
             result,
             status=Status.FAILED,

@@ -10,11 +10,11 @@ from typing import Final
 from swarm.reports.facts import BackendState, EndpointFacts
 from swarm.reports.packets import Packet
 from swarmctl.diagnose.check import Status
+from swarmctl.diagnose.paths.listeners import accepts
 from swarmctl.diagnose.paths.names import Located
 from swarmctl.diagnose.paths.packets import (
     Hop,
     Journey,
-    accepts,
     container_hop,
 )
 from swarmctl.diagnose.probes.model import (
@@ -29,13 +29,11 @@ from swarmctl.diagnose.probes.model import (
     untested,
 )
 from swarmctl.diagnose.probes.plan import Planned, needs_guard, path_of, serving_endpoints
+from swarmctl.diagnose.probes.servers import has_fixed_port
 from swarmctl.text import listed
 
 MAX_PORTS: Final = 4
 """Maximum number of ports at which each of a task's overlay addresses is tested."""
-
-EPHEMERAL_PORTS: Final = range(32768, 61000)
-"""UDP sockets with these ports usually belong to clients."""
 
 
 class Coverage(Enum):
@@ -66,10 +64,8 @@ def _ports_at(task: SurveyedTask, address: str) -> set[tuple[str, int]]:
 
 
 def _is_server(task: SurveyedTask, protocol: str, port: int) -> bool:
-    if protocol != "udp":
-        return protocol == "tcp"
-    is_published = any((it.protocol, it.target) == (protocol, port) for it in task.facts.ports)
-    return is_published or port not in EPHEMERAL_PORTS
+    """Return whether a socket is a server's. A UDP socket with an ephemeral port is a client's."""
+    return protocol == "tcp" or (protocol == "udp" and has_fixed_port(task.facts, protocol, port))
 
 
 def plan_overlay(clients: Clients, coverage: Coverage) -> Iterator[Planned]:

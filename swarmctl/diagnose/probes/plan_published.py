@@ -12,9 +12,10 @@ from swarm.reports.facts import PublishedPortFacts
 from swarm.reports.packets import Packet
 from swarm.settings import allowlists
 from swarmctl.diagnose.paths.packets import (
+    Cause,
     Hop,
     Journey,
-    no_server,
+    judge_listeners,
     router_hop,
 )
 from swarmctl.diagnose.probes.model import (
@@ -27,11 +28,8 @@ from swarmctl.diagnose.probes.model import (
     untested,
 )
 from swarmctl.diagnose.probes.plan import Planned, needs_guard, path_of, serving_endpoints
+from swarmctl.diagnose.probes.servers import port_title
 from swarmctl.diagnose.probes.verdicts import judge_ending
-
-
-def _title(service: str, port: PublishedPortFacts) -> str:
-    return f"port {port.published}/{port.protocol} of {service}"
 
 
 def _own_address(node: SurveyedNode, port: PublishedPortFacts) -> str:
@@ -102,14 +100,13 @@ def _without_packet(
     task: SurveyedTask, port: PublishedPortFacts, subject: Subject
 ) -> Result | None:
     """Return the result for a port to which no packet can be sent."""
-    title = _title(task.facts.service, port)
+    title = port_title(task.facts.service, port)
     if not port.published:
         return untested(subject, "the ports of {}", "the engine has not said which they are")
     if port.protocol == "tcp" or (port.protocol == "udp" and task.facts.may_route):
         return None
-    listeners = task.facts.listeners
-    if not any((it.protocol, it.port) == (port.protocol, port.target) for it in listeners):
-        ending = no_server(task.hop, listeners, port.protocol, port.target)
+    ending = judge_listeners(task.hop, task.facts.listeners, port.protocol, "0.0.0.0", port.target)
+    if ending is not None and ending.cause is Cause.NO_SERVER:
         return judge_ending(subject, title, ending, task)
     if port.protocol == "sctp":
         return untested(subject, "{}", "there are no test packets for SCTP", title)
@@ -130,7 +127,7 @@ def _through_mesh(
     candidates = (*_after(task.node, nodes), task.node)
     entry = next((it for it in candidates if it.facts.ingress_id and _own_address(it, port)), None)
     if entry is None:
-        yield untested(subject, "{}", "no node has it", _title(task.facts.service, port))
+        yield untested(subject, "{}", "no node has it", port_title(task.facts.service, port))
         return
     router = _ingress_router(entry)
     watched: tuple[Hop, ...] = (router,)
@@ -139,7 +136,7 @@ def _through_mesh(
     backend = Packet(protocol=port.protocol, address=endpoint.addresses[0], port=port.target)
     yield Probe(
         subject=subject,
-        title=_title(task.facts.service, port),
+        title=port_title(task.facts.service, port),
         journey=Journey(
             packet=Packet(
                 protocol=port.protocol, address=_own_address(entry, port), port=port.published
@@ -160,7 +157,7 @@ def _to_host_port(
 ) -> Iterator[Planned]:
     """Yield a packet from the task's own node, and one from another node."""
     node = task.node
-    title = _title(task.facts.service, port)
+    title = port_title(task.facts.service, port)
     own_address = _own_address(node, port)
     if not own_address:
         yield untested(subject, "{}", "its node has no IPv4 address for it", title)
@@ -236,7 +233,7 @@ def plan_entrance(entrance: Entrance, nodes: Sequence[SurveyedNode]) -> Iterator
         journey = Journey(packet=packet, path=path, ends=tuple(by_hop), watched=balancer)
     yield Probe(
         subject=entrance.subject,
-        title=_title(service, port),
+        title=port_title(service, port),
         journey=journey,
         tasks=by_hop,
         entry=entry,

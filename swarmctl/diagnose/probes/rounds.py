@@ -13,6 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from swarm.model import Task, TaskState
@@ -27,8 +28,10 @@ from swarmctl.diagnose.probes import plan, plan_outbound, plan_overlay, plan_pub
 from swarmctl.diagnose.probes.interior import judge_task
 from swarmctl.diagnose.probes.model import Clients, Probe, Result, Subject, Survey, untested
 from swarmctl.diagnose.probes.plan_overlay import Coverage
+from swarmctl.diagnose.probes.queues import look_again, watch_queues
 from swarmctl.diagnose.probes.report import report
 from swarmctl.diagnose.probes.retests import Finding, Round, needs_last_round, settle
+from swarmctl.diagnose.probes.servers import compare_replicas, conclude
 from swarmctl.diagnose.probes.survey import find_clients, take_survey
 from swarmctl.diagnose.trace import find_cause
 from swarmctl.text import listed
@@ -164,7 +167,9 @@ class _Tester:
         if needs_last_round(findings):
             time.sleep(PAUSE)
             findings = self._repeat(survey, findings)
-        return [finding.reported() for finding in findings]
+        results = [finding.reported() for finding in findings]
+        results += watch_queues(survey.tasks, partial(look_again, self._nodes))
+        return conclude(results, survey.tasks)
 
     def _repeat(self, first: Survey, findings: Sequence[Finding]) -> Sequence[Finding]:
         """Test the problems among the findings again, and return the findings that then hold."""
@@ -204,6 +209,7 @@ class _Tester:
         for task in survey.tasks:
             yield from judge_task(task)
         tasks = [task for task in survey.tasks if not task.facts.error]
+        yield from compare_replicas(tasks)
         for task in tasks:
             yield from plan_outbound.plan_way_out(task)
             yield from plan_published.plan_ports(task, survey.nodes)

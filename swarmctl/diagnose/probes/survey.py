@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -36,6 +37,8 @@ def take_survey(
     addresses: Mapping[str, str],
     task_ids: Mapping[str, Collection[str]] | None,
     service: str = "",
+    *,
+    skips_lookups: bool = False,
 ) -> Survey:
     """Query the nodes in ``addresses``, which has the address of each by its ID.
 
@@ -51,7 +54,7 @@ def take_survey(
         survey = SurveyQuestion(
             task_ids=wanted, service=service, node_addresses=(following,) if is_usable else ()
         )
-        questions[node_id] = Question(survey=survey)
+        questions[node_id] = Question(survey=replace(survey, skips_lookups=skips_lookups))
     result = Survey()
     for answer in nodes.ask_each(questions):
         facts = answer.facts.survey

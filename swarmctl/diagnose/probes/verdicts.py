@@ -21,6 +21,7 @@ from swarmctl.diagnose.paths.packets import (
     misrouted_reply,
 )
 from swarmctl.diagnose.probes.model import Probe, Result, Subject, SurveyedTask, Topic, untested
+from swarmctl.diagnose.probes.servers import replacement_advice, serves_no_published_port
 
 _BETWEEN_NODES: Final = (
     f"{UNKNOWN}. If a firewall between the nodes admits only the swarm's own ports, test the port"
@@ -122,14 +123,8 @@ def _outbound_ending(probe: Probe, outcome: Outcome) -> Ending | None:
 def judge(probe: Probe, outcome: Outcome, ending: Ending) -> Result:
     """Return the result of a packet that has not passed."""
     subject = probe.subject
-    if ending.cause is Cause.ALLOWLIST:
-        return untested(
-            subject, "{} from outside its node", "its allowlist refuses the other node", probe.title
-        )
-    if _has_gone_elsewhere(probe, outcome, ending):
-        return untested(
-            subject, "{}", "the load balancer has chosen a task that is not tested", probe.title
-        )
+    if excuse := _excuse(probe, outcome, ending):
+        return untested(subject, *excuse, probe.title)
     is_inside_task = ending.hop in probe.tasks and not ending.hop.namespace.is_host
     title = probe.title
     if probe.entry is not None and not is_inside_task:
@@ -138,12 +133,33 @@ def judge(probe: Probe, outcome: Outcome, ending: Ending) -> Result:
     if subject.topic is Topic.OUTBOUND and probe.journey.hold is None:
         ending = replace(ending, text=f"{ending.text}, in a test towards {destination}")
     result = judge_ending(subject, title, ending, probe.tasks.get(ending.hop))
-    if _is_between_hosts(probe, outcome, ending):
+    if _is_reply_lost_between_hosts(probe, outcome, ending):
         return replace(result, status=Status.WARNING, fix=_BETWEEN_NODES)
     is_in_client = subject.topic is Topic.OVERLAY and ending.hop == probe.journey.path[0]
     if is_in_client and ending.cause in {Cause.FIREWALL, Cause.ROUTING}:
         return replace(result, status=Status.WARNING)  # It may not want to reach this server.
     return result
+
+
+def _excuse(probe: Probe, outcome: Outcome, ending: Ending) -> tuple[str, str] | None:
+    """Return what is left untested and why, if a packet's ending says nothing against the path."""
+    if ending.cause is Cause.ALLOWLIST:
+        return "{} from outside its node", "its allowlist refuses the other node"
+    if _is_kept_from_entry(probe, outcome, ending):
+        return "{} from outside its node", (
+            "the packets do not arrive from another node, as with a firewall that admits only the"
+            " swarm's own ports"
+        )
+    if _has_gone_elsewhere(probe, outcome, ending):
+        return "{}", "the load balancer has chosen a task that is not tested"
+    if ending.cause is Cause.FULL_QUEUE:
+        return "{}", "the server's queue of connections is full"
+    task = probe.tasks.get(ending.hop)
+    is_refused = ending.cause is Cause.UNKNOWN and outcome.answer.reply == Reply.REFUSED
+    if is_refused and probe.subject.topic is Topic.OVERLAY and task and not task.facts.spec_digest:
+        # Compatibility with 0.12: those agents do not report the interface of a listener.
+        return "{}", "it refuses, and an earlier release cannot tell if it serves only one network"
+    return None
 
 
 def _has_gone_elsewhere(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
@@ -155,20 +171,31 @@ def _has_gone_elsewhere(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
     return ending.cause is Cause.IN_TRANSIT and not is_known
 
 
-def _is_between_hosts(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
-    """Return whether a packet or its answer is lost between the client's node and the port's."""
-    if probe.entry is None or ending.cause is not Cause.IN_TRANSIT:
-        return False
-    sender = probe.journey.path[0]
-    if sender == probe.entry.host:
-        return False
-    return ending.hop == (probe.entry.host if outcome.arrival else sender)
+def _is_from_other_node(probe: Probe) -> bool:
+    return probe.entry is not None and probe.journey.path[0] != probe.entry.host
+
+
+def _is_kept_from_entry(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
+    """Return whether a packet from another node is stopped before the node with the port."""
+    is_at_sender = ending.hop == probe.journey.path[0] and not outcome.arrival
+    is_filtered = ending.cause in {Cause.IN_TRANSIT, Cause.FIREWALL}
+    return _is_from_other_node(probe) and is_at_sender and is_filtered
+
+
+def _is_reply_lost_between_hosts(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
+    """Return whether an answer is lost between the port's node and the client's."""
+    is_lost = ending.cause is Cause.IN_TRANSIT and outcome.arrival is not None
+    is_at_entry = probe.entry is not None and ending.hop == probe.entry.host
+    return is_lost and is_at_entry and _is_from_other_node(probe)
 
 
 def judge_ending(subject: Subject, title: str, ending: Ending, task: SurveyedTask | None) -> Result:
     """Return the result for packets that end somewhere. ``task`` is the one in which they do."""
     is_outbound = subject.topic is Topic.OUTBOUND
     problem = "no way out for {}" if is_outbound else "no answer from {}"
+    if task is not None and _is_dead(subject, ending, task):
+        fix = "unless the server is still starting, correct the port. If it has crashed, "
+        ending = replace(ending, fix=fix + replacement_advice(subject.service))
     return Result(
         subject=subject,
         status=Status.WARNING if _may_be_intended(subject, ending, task) else Status.FAILED,
@@ -186,4 +213,10 @@ def _may_be_intended(subject: Subject, ending: Ending, task: SurveyedTask | None
         return not (is_published and ending.hop.namespace.container_id) or ending.may_select
     if subject.topic is Topic.OUTBOUND:
         return task is not None and task.facts.may_route
-    return ending.cause is Cause.NO_SERVER
+    return ending.cause is Cause.NO_SERVER and not (task and _is_dead(subject, ending, task))
+
+
+def _is_dead(subject: Subject, ending: Ending, task: SurveyedTask) -> bool:
+    """Return whether a published port lacks a server, as do all published TCP ports."""
+    is_missing = subject.topic is Topic.PUBLISHED and ending.cause is Cause.NO_SERVER
+    return is_missing and serves_no_published_port(task.facts)

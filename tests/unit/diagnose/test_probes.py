@@ -18,7 +18,8 @@ from swarm.reports.facts import (
 )
 from swarm.reports.packets import Hook, Reply, ReplyFacts, RoutingFault, Sighting
 from swarmctl.diagnose.check import Status
-from swarmctl.diagnose.paths.packets import Outcome, Seen, accepts
+from swarmctl.diagnose.paths.listeners import accepts
+from swarmctl.diagnose.paths.packets import Outcome, Seen
 from swarmctl.diagnose.probes import (
     plan_overlay,
     plan_published,
@@ -206,7 +207,8 @@ DROPPED = {"station": Hook.FORWARD, "drop": "a rule", "drop_table": "mine"}
 @pytest.mark.parametrize(
     ("there", "back", "status", "words"),
     [
-        ([(0, LEFT)], [], Status.WARNING, "last seen leaving w2"),
+        ([(0, LEFT)], [], Status.UNKNOWN, "admits only the swarm's own ports"),
+        ([(0, DROPPED)], [], Status.UNKNOWN, "admits only the swarm's own ports"),
         ([(1, DROPPED)], [], Status.WARNING, "end on w1, where a rule drops"),
         ([(1, DROPPED | {"drop_table": "overswarm-clients"})], [], Status.UNKNOWN, "allowlist"),
         ([(1, DROPPED | {"drop_table": "overswarm-forward"})], [], Status.FAILED, "a rule drops"),
@@ -282,7 +284,7 @@ def test_a_task_need_not_answer_pings_and_a_client_need_not_reach_every_server()
         ({"endpoints": (endpoint("blue", "::3", "withdrawn"),)}, Status.FAILED, "no-backend"),
         ({"endpoints": (endpoint("blue", "::3", "starting"),)}, Status.WARNING, "no-backend"),
         ({"endpoints": (endpoint("blue", "::3", "portless"),)}, None, ""),
-        ({"listeners": (listener(waiting=3),)}, Status.WARNING, "not-accepting"),
+        ({"listeners": (listener(waiting=3),)}, Status.UNKNOWN, "not-accepting"),
         ({"way_out": WayOut.NO_ROUTE}, Status.FAILED, "outside"),
         ({"way_out": WayOut.NO_ROUTE, "may_route": True}, Status.WARNING, "outside"),
         ({"way_out": WayOut.OWN_ROUTE}, Status.UNKNOWN, ""),

@@ -164,14 +164,14 @@ DIFFERENCE = DifferenceFacts(kind="neighbour", text="something")
         ({"full_ping": REFUSED}, "mtu", "not full-size ones"),
         ({"virtual": REFUSED}, "virtual-address", "refused"),
         ({"connection": REFUSED}, "no-answer", "port 80"),
-        ({"connection": REFUSED, "port": 81}, "not-listening", "port 81, only on 80/tcp"),
+        ({"connection": REFUSED, "port": 81}, "not-listening", "port 81/tcp, only on 80/tcp"),
         (
             {
                 "connection": REFUSED,
                 "target": end(2, listeners=(replace(LISTENER, address="127.0.0.1"),)),
             },
             "not-listening",
-            "nginx listens on 127.0.0.1 only",
+            "listens on port 80/tcp only at 127.0.0.1",
         ),
     ],
 )
@@ -259,3 +259,9 @@ def test_an_avoided_node_is_reported_beside_the_cause() -> None:
     hops = list(judge_path(replace(PATH, probe=replace(SILENT, avoided=True), probe_back=SILENT)))
     assert first_failure(hops).fault == "blocked"
     assert any("the tasks on w2 are avoided by w1" in hop.text for hop in hops)
+
+
+def test_a_handshake_does_not_show_that_a_server_with_a_queue_accepts() -> None:
+    target = end(2, listeners=(replace(LISTENER, waiting=3),))
+    *_, process = judge_path(replace(PATH, target=target))
+    assert (process.name, process.status) == ("process", Status.UNKNOWN)
