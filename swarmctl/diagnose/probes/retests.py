@@ -20,12 +20,14 @@ class Finding:
     Attributes:
         probe: its packet, or None if it rests on the nodes' answers alone.
         is_unexplained: the packet has failed, but could not be followed.
+        is_excused: the packet has failed, for a reason that says nothing against its path.
         is_unconfirmed: it is a problem that the latest round could not test again.
     """
 
     result: Result
     probe: Probe | None = None
     is_unexplained: bool = False
+    is_excused: bool = False
     is_unconfirmed: bool = False
 
     def reported(self) -> Result:
@@ -95,7 +97,10 @@ def _is_superseded(
     if not is_comparable:
         return False
     if repeated:
-        return all(new.result.status is Status.OK for new in repeated)
+        return all(
+            new.result.status is Status.OK or (new.is_excused and problem.is_unexplained)
+            for new in repeated
+        )
     # A test without a packet may pass silently, and may compare a task with its siblings.
     return probe is None and all(map(retest.survey.has_examined, siblings))
 

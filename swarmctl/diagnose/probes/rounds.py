@@ -200,7 +200,11 @@ class _Tester:
         findings = [Finding(it) for it in wanted if isinstance(it, Result)]
         for probe, outcome in zip(probes, outcomes, strict=True):
             result = _with_client(self._judge(probe, outcome), probe, outcome)
-            findings.append(Finding(result, probe, is_unexplained=bool(outcome.blind_spot)))
+            is_excused = result.status is Status.UNKNOWN and not outcome.untested
+            is_unexplained = bool(outcome.blind_spot)
+            findings.append(
+                Finding(result, probe, is_unexplained=is_unexplained, is_excused=is_excused)
+            )
         return Round(survey, clients, findings)
 
     def _plan(

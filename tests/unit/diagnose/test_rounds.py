@@ -63,6 +63,7 @@ class World:
     missed: frozenset = frozenset()
     without_gossip: frozenset = frozenset()
     refusing: frozenset = frozenset()
+    dropping_table: str = "overswarm"
 
 
 class ScriptedNodes:
@@ -116,14 +117,14 @@ class ScriptedNodes:
         replies = (Reply.NONE if it in lost else Reply.ACCEPTED for it in question.packets)
         return Facts(replies=tuple(ReplyFacts(reply=reply) for reply in replies))
 
-    def _watch(self, _, node, __):
+    def _watch(self, world, node, __):
         sightings = (
             Sighting(
                 token=packet.token,
                 namespace=Namespace(network_id="blue"),
                 station=Hook.FORWARD,
                 drop="a rule",
-                drop_table="overswarm",
+                drop_table=world.dropping_table,
             )
             for packet in self._lost.get(node, ())
         )
@@ -336,3 +337,19 @@ def test_without_a_services_name_each_node_tests_it_once_up_to_a_limit(monkeypat
 def test_a_virtual_address_is_tested_at_a_shared_port_or_with_a_ping(first, second, port):
     run = Run(World(tasks={"n1": [replica(1, *first)], "n2": [replica(2, *second)]}))
     assert [it for it in run.first_packets if it[1] == VIP] == [("a", VIP, port), ("b", VIP, port)]
+
+
+def test_a_lost_packet_is_no_problem_once_a_retest_excuses_it():
+    excused = replace(BROKEN, dropping_table="overswarm-clients")
+    run = Run(excused)
+    assert (run.problems, len(run.texts(Status.UNKNOWN))) == ([], 1)
+    assert Run(BROKEN, BROKEN, excused).texts(Status.FAILED)
+
+
+def test_a_replica_that_lacks_a_port_is_named_unless_it_opens_that_meanwhile():
+    def world(*ports):
+        first, second = replica(1, 80, 81, spec_digest="a"), replica(2, *ports, spec_digest="a")
+        return World(tasks={"n1": [first], "n2": [second]})
+
+    assert Run(world(80)).problems == ["other replicas listen on port 81/tcp, but not web.2 on n2"]
+    assert not Run(world(80), world(80, 81)).problems
