@@ -230,6 +230,7 @@ class PolicyFacts:
     rules: tuple[str, ...] = ()
     rule: str = ""
     ping: bool = False
+    refuses_peers: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -365,6 +366,9 @@ class NodeFacts:
     data_path_port: int = 0
     unconfined: Mapping[str, str] = field(default_factory=dict, hash=False)
     overlaps: tuple[SubnetOverlap, ...] = ()
+    routes: tuple[str, ...] = ()
+    gateways: tuple[str, ...] = ()
+    name_servers: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -518,6 +522,7 @@ class HostCheck:
     text: str = ""
     fault: str = ""
     fix: str = ""
+    is_note: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
