@@ -18,9 +18,9 @@ def explain_network(
     client = table.identity(source) or Identity()
     name, rules, stack = table.server(address)
 
+    own_rule = "a container may always reach itself" if source == address else ""
+
     def matching_rule(protocol: str, number: int) -> str:
-        if source == address:
-            return "a container may always reach itself"
         for rule in rules:
             checked = rule if protocol else Rule((Ports("all"),), rule.clients)
             if checked.allows(client, source, protocol, number, stack=stack):
@@ -28,14 +28,16 @@ def explain_network(
         return ""
 
     server = table.identity(address) or Identity()
+    allowing = matching_rule(transport if port else "", port)
     return PolicyFacts(
         mode=table.mode,
         client=str(_selector(client, source)),
         server=name,
         is_service=bool(server.service),
         rules=tuple(map(str, rules)),
-        rule=matching_rule(transport if port else "", port),
-        ping=bool(matching_rule("icmp", 0)),
+        rule=own_rule or allowing,
+        ping=bool(own_rule or matching_rule("icmp", 0)),
+        refuses_peers=bool(own_rule) and not allowing,
     )
 
 

@@ -31,7 +31,15 @@ from swarmctl.diagnose.paths.addressing import explain
 from swarmctl.diagnose.paths.allowlists import explain_refusal, explain_unknown_source, from_outside
 from swarmctl.diagnose.paths.follow import follow
 from swarmctl.diagnose.paths.foreign import judge_unreachable
-from swarmctl.diagnose.paths.names import Located, Names, describe, judge_source, judge_target
+from swarmctl.diagnose.paths.names import (
+    Located,
+    Names,
+    choose_sources,
+    describe,
+    is_same_endpoint,
+    judge_source,
+    judge_target,
+)
 from swarmctl.diagnose.paths.packets import Cause, Journey, container_hop, find_ending, router_hop
 from swarmctl.diagnose.paths.path import (
     Path,
@@ -128,7 +136,7 @@ def _find(client: Client, nodes: Nodes, source: str, target: str) -> Names:
     return Names(
         source=source,
         target=target,
-        sources=[located for located in matches if located.endpoint.reference == source],
+        sources=choose_sources(source, [it for it in matches if it.endpoint.reference == source]),
         targets=[located for located in matches if located.endpoint.reference == target],
         silent=_errors(answers),
         limit=nodes.limit,
@@ -311,6 +319,8 @@ def _with_ending(nodes: Nodes, path: Path, hops: tuple[Check, ...]) -> tuple[Che
     failure = first_failure(hops)
     ends = path.source, path.target
     if failure is None or failure.fault != "no-answer" or any(end.endpoint.remote for end in ends):
+        return hops
+    if is_same_endpoint(*ends):  # The packets never leave the container.
         return hops
     sender, receiver = (
         container_hop(it.node_id, it.node, it.endpoint.container_id, it.endpoint.container)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import product
 
 from swarm.reports.facts import ConnectionFacts, EndpointFacts
 from swarmctl.diagnose.check import Check, failed, passed
@@ -49,15 +50,26 @@ class Names:
 
     @property
     def pairs(self) -> list[tuple[Located, Located]]:
-        """All pairs of a source endpoint and a target endpoint that share a network."""
-        pairs = []
-        for source in self.sources:
-            network_id = source.endpoint.network_id
-            for target in self.targets:
-                is_same = source.endpoint.endpoint_id == target.endpoint.endpoint_id
-                if network_id and network_id == target.endpoint.network_id and not is_same:
-                    pairs.append((source, target))
-        return pairs
+        """All pairs of a source endpoint and a target endpoint that share a network.
+
+        An endpoint is paired with itself only if there is no other pair.
+        """
+        pairs = [
+            (source, target)
+            for source, target in product(self.sources, self.targets)
+            if source.endpoint.network_id
+            and source.endpoint.network_id == target.endpoint.network_id
+        ]
+        return [pair for pair in pairs if not is_same_endpoint(*pair)] or pairs
+
+
+def choose_sources(name: str, matches: Sequence[Located]) -> Sequence[Located]:
+    """Return the tasks of the service with this name, or else all endpoints that match it."""
+    return [located for located in matches if located.endpoint.service == name] or matches
+
+
+def is_same_endpoint(source: Located, target: Located) -> bool:
+    return source.endpoint.endpoint_id == target.endpoint.endpoint_id
 
 
 def judge_source(names: Names) -> Check:
@@ -73,7 +85,9 @@ def judge_source(names: Names) -> Check:
 
 def judge_target(names: Names) -> Check:
     """Check that the target exists, shares a network with the source and resolves correctly."""
-    problem = _judge_end("name", names.target, names.targets, names)
+    # The name may mean something else on networks that the source is not on.
+    reachable = [target for _, target in names.pairs] or names.targets
+    problem = _judge_end("name", names.target, reachable, names)
     if problem is not None:
         return problem
     if not names.pairs:
@@ -82,7 +96,7 @@ def judge_target(names: Names) -> Check:
     # A node's DNS names expire soon after its agent dies. The next check reports that cause.
     if names.resolved is not None and target.node not in names.silent:
         expected: set[str] = set()
-        for _, candidate in names.pairs:
+        for candidate in (*(target for _, target in names.pairs), *_own_targets(names)):
             expected.update(candidate.endpoint.addresses, candidate.endpoint.virtual_ips)
         if not expected.intersection(names.resolved.addresses):
             answer = ", ".join(names.resolved.addresses) or names.resolved.error
@@ -94,7 +108,15 @@ def judge_target(names: Names) -> Check:
                 f"{target.node}",
                 "unresolved-name",
             )
+    if is_same_endpoint(source, target):
+        return passed("name", f"{names.target} is the source itself")
     return passed("name", describe(target))
+
+
+def _own_targets(names: Names) -> list[Located]:
+    """Return the targets that are also sources, to which their name may resolve as well."""
+    sources = {source.endpoint.endpoint_id for source in names.sources}
+    return [target for target in names.targets if target.endpoint.endpoint_id in sources]
 
 
 def describe(located: Located) -> str:

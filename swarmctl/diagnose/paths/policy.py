@@ -12,7 +12,8 @@ from swarmctl.diagnose.check import Check, failed, passed, warning
 
 def judge_policy(facts: PolicyFacts, network: str, port: int) -> Check:
     """Check whether a network's policy allows a connection to a TCP port (0 means any port)."""
-    if facts.rule:
+    # A service's only task reaches itself, which says nothing about its other tasks.
+    if facts.rule and not (facts.refuses_peers and facts.is_service):
         return passed("policy", f"allowed by this rule of {facts.server}: {facts.rule}")
     rule = f"{port or 'PORT'} from {facts.client}"
     if facts.is_service:
@@ -22,6 +23,13 @@ def judge_policy(facts: PolicyFacts, network: str, port: int) -> Check:
         fix = f"swarm network update --allow '{facts.server}={rules}' {network}"
     what = f"{facts.client} on port {port}" if port else facts.client
     text = f"no rule of {facts.server} allows {what} ({_listed(facts)})"
+    if facts.rule:
+        verb = "refuses" if facts.mode == Mode.ENFORCE else "would refuse"
+        text = (
+            f"this task may reach itself, but network {network} {verb} other replicas and"
+            f" one-off tasks of {facts.server}: {text}"
+        )
+        return warning("policy", text, fix, "policy")
     if facts.mode == Mode.ENFORCE:
         return failed("policy", f"refused by network {network}: {text}", fix, "policy")
     return warning("policy", f"only audited by network {network}: {text}", fix, "policy")

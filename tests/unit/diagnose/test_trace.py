@@ -13,11 +13,13 @@ from swarm.reports.facts import (
     EndpointFacts,
     ListenerFacts,
     PathFacts,
+    PolicyFacts,
     ProbeFacts,
 )
 from swarmctl.diagnose.check import Status, first_failure
-from swarmctl.diagnose.paths.names import Located, Names, judge_source, judge_target
+from swarmctl.diagnose.paths.names import Located, Names, choose_sources, judge_source, judge_target
 from swarmctl.diagnose.paths.path import Path, judge_outside, judge_path
+from swarmctl.diagnose.paths.policy import judge_policy
 from swarmctl.text import printable
 
 LISTENER = ListenerFacts(protocol="tcp", address="0.0.0.0", port=80, process="nginx")
@@ -265,3 +267,36 @@ def test_a_handshake_does_not_show_that_a_server_with_a_queue_accepts() -> None:
     target = end(2, listeners=(replace(LISTENER, waiting=3),))
     *_, process = judge_path(replace(PATH, target=target))
     assert (process.name, process.status) == ("process", Status.UNKNOWN)
+
+
+def test_the_only_task_of_a_service_is_traced_to_itself() -> None:
+    task = end(1, service="db")
+    own = ConnectionFacts(addresses=task.endpoint.addresses)
+    alone = Names(source="db", target="db", sources=[task], targets=[task], resolved=own)
+    assert alone.pairs == [(task, task)]
+    assert judge_target(alone).text == "db is the source itself"
+    other = end(2, service="db")
+    both = replace(alone, targets=[task, other])
+    assert both.pairs == [(task, other)]
+    assert judge_target(both).status is Status.OK
+
+
+def test_a_task_that_reaches_itself_does_not_hide_the_refusal_of_its_peers() -> None:
+    facts = PolicyFacts(mode="enforce", client="db", server="db", is_service=True, rule="itself")
+    assert judge_policy(facts, "back", 80).status is Status.OK
+    refusing = replace(facts, refuses_peers=True)
+    check = judge_policy(refusing, "back", 80)
+    assert (check.status, check.fault) == (Status.WARNING, "policy")
+    assert "back refuses other replicas and one-off tasks of db" in check.text
+    assert check.fix == "swarm service update --allow-add '80 from db' db"
+    assert "would refuse" in judge_policy(replace(refusing, mode="audit"), "back", 80).text
+    assert judge_policy(replace(refusing, is_service=False), "back", 80).status is Status.OK
+
+
+def test_aliases_on_other_networks_do_not_make_a_name_ambiguous() -> None:
+    task = end(1, service="db")
+    aliased = [end(it, service=f"s{it}_db", network_id=f"n{it}") for it in (2, 3)]
+    assert choose_sources("db", aliased) == aliased
+    assert choose_sources("db", [*aliased, task]) == [task]
+    names = Names(source="db", target="db", sources=[task], targets=[*aliased, task])
+    assert judge_target(names).status is Status.OK
