@@ -10,5 +10,6 @@ requests: callers pass in what they know about the cluster.
   explains why a selector matches nothing.
 - ``compose`` notices Docker Compose running beside a deployed project.
 - ``raft_settings`` lists the settings of a swarm that managers do not use.
+- ``shared_names`` finds names that can lead to a service of another stack.
 - ``traefik`` finds services that Traefik may fail to reach.
 """
