@@ -100,6 +100,16 @@ def mounts_of(spec: TaskSpec) -> Sequence[specs_pb2.Mount]:
     return _container_mounts(spec.container) if payload is None else _process_mounts(payload)
 
 
+def settings_of(spec: TaskSpec) -> str:
+    """Return a task's command, environment, extra hosts and name servers, one on each line."""
+    if (payload := _process_payload(spec)) is not None:
+        process = _process(payload)
+        return "\n".join((*process.argv, *process.env))
+    container = container_of(spec)
+    words = (*container.command, *container.args, *container.env, *container.hosts)
+    return "\n".join((*words, *container.dns_config.nameservers))
+
+
 def writable_sources_of(spec: TaskSpec) -> frozenset[str]:
     """Return the volumes and host paths that a task mounts read-write."""
     payload = _process_payload(spec)
@@ -158,7 +168,11 @@ def _container_mounts(container: bytes | None) -> Sequence[specs_pb2.Mount]:
 
 
 def _process_mounts(payload: bytes | None) -> Sequence[specs_pb2.Mount]:
-    return parse(scheduler_pb2.Process(), parse(any_pb2.Any(), payload).value).mounts
+    return _process(payload).mounts
+
+
+def _process(payload: bytes | None) -> scheduler_pb2.Process:
+    return parse(scheduler_pb2.Process(), parse(any_pb2.Any(), payload).value)
 
 
 def _writable(mounts: Iterable[specs_pb2.Mount]) -> frozenset[str]:

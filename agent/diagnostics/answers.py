@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from agent.dataplane import Dataplane
+from agent.dataplane.drivers.host_routes import describe_routes
 from agent.diagnostics import compat_rules
 from agent.diagnostics.announcements import list_announcements
 from agent.diagnostics.connections import Place, connect
@@ -326,10 +327,15 @@ class Answers:
             for text, remedy in cgroups.missing_controllers().values():
                 problems += (Problem(text=text, remedy=remedy),)
             stats = running.dataplane.stats()
+            routes, gateways = await asyncio.to_thread(describe_routes)
+            servers = running.networks.host_servers if running.networks else None
             facts = replace(
                 facts,
                 problems=problems,
                 overlaps=tuple(running.overlaps[:MAX_ITEMS]),
+                routes=routes if len(routes) <= MAX_ITEMS else (),
+                gateways=gateways[:MAX_ITEMS],
+                name_servers=(*servers.own, *servers.copied) if servers else (),
                 # Compatibility with 0.4 and earlier: those clients read only this field.
                 warnings=tuple(map(str, problems)),
                 path_mtu=stats.path_mtu,

@@ -36,6 +36,7 @@ class Networks:
         detacher: detaches containers.
         ports: publishes their ports on this host.
         backends: announces how tasks serve.
+        host_servers: the host's name servers.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class Networks:
         self.local = local
         self.clients = clients
         self.dns = dns.service
+        self.host_servers = dns.host_servers
         self.reservations = Reservations(allocations)
         self.expected = ExpectedEndpoints()
         self.store = store = EndpointStore(local)

@@ -6,9 +6,12 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
-from typing import Any
+from typing import Any, Final
 
 from swarm.contract import VXLAN_PORT
+
+NO_ACCESS: Final = "no-access"
+"""The fault code for a user who may not use the daemon's socket."""
 
 
 class Status(StrEnum):
@@ -104,3 +107,8 @@ def failed(name: str, text: str, fix: str, fault: str = "") -> Check:
 
 def first_failure(checks: Iterable[Check]) -> Check | None:
     return next((check for check in checks if check.status is Status.FAILED), None)
+
+
+def lacks_access(checks: Iterable[Check]) -> bool:
+    """Return whether the doctor was not allowed to query the daemon, and so cannot succeed."""
+    return any(check.fault == NO_ACCESS for check in checks)

@@ -33,6 +33,7 @@ from swarm.reports.stalls import Part, Stall
 from swarm.settings.label_values import is_on
 from swarm.util.lookup import lookup
 from swarmctl.diagnose.check import Check, failed, passed, warning
+from swarmctl.diagnose.health.aliases import judge_aliases
 from swarmctl.diagnose.health.backend_tables import check_backends
 from swarmctl.diagnose.health.cluster import judge_cluster
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts, Connection
@@ -48,13 +49,21 @@ from swarmctl.diagnose.health.compat_problems import (
     local_status_problem,
     split_status,
 )
+from swarmctl.diagnose.health.hidden_addresses import judge_hidden_addresses
 from swarmctl.diagnose.health.images import check_images
 from swarmctl.diagnose.health.members import judge_engine, judge_problem, judge_stalls
 from swarmctl.diagnose.health.other_hosts import judge_other_hosts
 from swarmctl.diagnose.health.proxies import check_traefik
 from swarmctl.diagnose.health.services import judge_services
 from swarmctl.diagnose.health.unencrypted import judge_unencrypted_traffic
-from swarmctl.diagnose.local.host import check_cgroups, check_host, judge_absent_daemon
+from swarmctl.diagnose.local.duplicates import check_duplicates
+from swarmctl.diagnose.local.host import (
+    check_cgroups,
+    check_host,
+    denies_access,
+    judge_absent_daemon,
+    judge_denial,
+)
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.paths.foreign import judge_networks
 from swarmctl.diagnose.paths.foreign_paths import ask_foreign
@@ -93,9 +102,10 @@ def examine(
     try:
         info = client.info()
     except SwarmError as error:
-        yield from check_host(state_dir, daemon_runs=False)
+        is_denied = denies_access(client.path)  # In that case, the daemon may well be running.
+        yield from check_host(state_dir, daemon_runs=is_denied)
         yield from check_cgroups()
-        yield judge_absent_daemon(str(error))
+        yield from judge_denial(str(error)) if is_denied else [judge_absent_daemon(str(error))]
         return
     port = info.data_path_port or VXLAN_PORT
     with ThreadPoolExecutor(max_workers=1) as pool:  # The host's checks mostly wait for programs.
@@ -130,11 +140,14 @@ def examine_service(
         text = "this node is a worker, so only its own tasks are tested"
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
     facts = _collect(client, nodes, progress)
+    yield from _check_addresses(facts)
     if service is not None:
+        name = service.spec.annotations.name
         yield from judge_services(replace(facts, services={service.id: service}))
+        yield from judge_aliases(facts, name)
+        yield from judge_hidden_addresses(facts, name)
         running, wanted = facts.count_tasks(service)
         if wanted and not running and service.job_status is None:
-            name = service.spec.annotations.name
             fix = f"see 'swarm service ps --no-trunc {name}'"
             yield failed("tasks", f"no task of {name} is running", fix, "not-running")
             return
@@ -190,6 +203,8 @@ def _examine_daemon(
     facts = _collect(client, nodes, progress)
     shown = {f"{info.hostname}: {finding.text}" for finding in info.warnings}
     yield from _shortened(check for check in judge_cluster(facts) if check.text not in shown)
+    yield from _check_addresses(facts)
+    yield from judge_aliases(facts)
     progress("Testing the services")
     yield from check_services(nodes, facts)
     yield from judge_other_hosts(
@@ -202,6 +217,12 @@ def _examine_daemon(
     yield from check_images(client, facts)
     yield from check_traefik(client, facts)
     yield from judge_unencrypted_traffic(facts)
+
+
+def _check_addresses(facts: ClusterFacts) -> Iterator[Check]:
+    """Look for duplicates of the nodes' addresses, but only if some node is hard to reach."""
+    if facts.has_lost_contact:
+        yield from check_duplicates(facts.node_addresses)
 
 
 def _ask_if_manager_hangs(client: Client) -> list[Stall]:

@@ -7,13 +7,22 @@ from typing import Any, Final
 
 import click
 
-from swarmctl.diagnose.check import Check, Status, first_failure
+from swarmctl.diagnose.check import Check, Status, first_failure, lacks_access
 from swarmctl.diagnose.connectivity import DESCRIPTIONS, Connectivity, Result
+from swarmctl.diagnose.wrapping import line_width, wrap
 from swarmctl.text import natural, printable
 
 FIRST_CELL: Final = "from / to"
 MAX_FAILURES: Final = 10
 """Maximum number of node pairs whose errors are printed."""
+
+_CAUSES: Final = (
+    *("kernel", "addresses", "progress", "cluster", "daemon", "nodes", "agents", "engine"),
+    *("certificates", "ports", "gossip", "tunnels", "encryption", "backends", "tasks"),
+)
+"""The checks whose failures cause others. Each can explain those that follow it."""
+_THREATS: Final = frozenset({"managers", "disk", "programs"})
+"""The checks that can fail while all services still work."""
 
 _MARKS: Final = {
     Status.OK: ("✓", "green"),
@@ -26,13 +35,58 @@ _MARKS: Final = {
 def print_checks(checks: Iterable[Check], *, fixes: bool) -> None:
     """Print one line per check. If ``fixes`` is true, also print the remedies."""
     checks = list(checks)
-    width = max((len(check.name) for check in checks), default=0)
+    width = _name_width(checks)
     for check in checks:
-        click.echo(
-            f"{_mark(check.status)} {printable(check.name):<{width}}  {printable(check.text)}"
-        )
-        if fixes and check.fix:
-            print_fix(check, width + 4)
+        _print_check(check, width, with_fix=fixes)
+
+
+def print_report(checks: Sequence[Check], *, remark: str = "") -> None:
+    """Print the doctor's checks, then advice, then warnings, and a summary with the failures."""
+    width = _name_width(checks)
+    advice = [check for check in checks if check.status is Status.WARNING and check.is_note]
+    warnings = [check for check in checks if check.status is Status.WARNING and not check.is_note]
+    others = [check for check in checks if check.status is not Status.WARNING]
+    for heading, section in (("", others), ("Advice:", advice), ("Warnings:", warnings)):
+        if heading and section:
+            click.secho(f"\n{heading}", bold=True)
+        for check in section:
+            _print_check(check, width, with_fix=True)
+    if remark:
+        click.echo(f"\n{wrap(remark, 0, line_width())}")
+    failures = sorted((check for check in checks if check.status is Status.FAILED), key=_urgency)
+    counts = {
+        "failed": len(failures),
+        "warning" if len(warnings) == 1 else "warnings": len(warnings),
+        "with advice": len(advice),
+        "not tested": sum(check.status is Status.UNKNOWN for check in checks),
+    }
+    summary = ", ".join(f"{count} {what}" for what, count in counts.items() if count)
+    if lacks_access(checks):
+        summary += "; the swarm was not checked"
+    elif not failures:
+        summary = f"nothing failed; {summary}" if summary else "all checks passed"
+    click.secho(f"\n{wrap(f'Summary: {summary}', 0, line_width())}", bold=True)
+    for check in failures:
+        _print_check(check, width, with_fix=check is failures[0])
+
+
+def _urgency(check: Check) -> int:
+    """Return a failure's place in the summary: causes, then their effects, then the rest."""
+    if check.name in _CAUSES:
+        return _CAUSES.index(check.name)
+    return len(_CAUSES) + (check.name in _THREATS)
+
+
+def _name_width(checks: Iterable[Check]) -> int:
+    return max((len(check.name) for check in checks), default=0)
+
+
+def _print_check(check: Check, width: int, *, with_fix: bool) -> None:
+    indent = width + 4
+    text = wrap(printable(check.text), indent, line_width())
+    click.echo(f"{_mark(check.status)} {printable(check.name):<{width}}  {text}")
+    if with_fix and check.fix:
+        print_fix(check, indent)
 
 
 def print_trace(hops: Sequence[Check]) -> None:
@@ -46,7 +100,8 @@ def print_trace(hops: Sequence[Check]) -> None:
 
 
 def print_fix(check: Check, indent: int = 0) -> None:
-    click.echo(f"{'':<{indent}}{click.style('Fix:', bold=True)} {printable(check.fix)}")
+    text = wrap(printable(check.fix), indent + len("Fix: "), line_width())
+    click.echo(f"{'':<{indent}}{click.style('Fix:', bold=True)} {text}")
 
 
 def as_json(check: Check) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import grp
+import json
 import os
 import stat
 import sys
@@ -73,10 +74,28 @@ def test_both_groups_and_nobody_else_can_use_docker(lab, group: str) -> None:
                 assert "db" in result.stdout, result.stderr
 
 
-def test_only_its_group_can_use_swarm(lab) -> None:
-    swarm = [sys.executable, "-P", "-c", "from swarmctl.cli.main import main; main()"]
-    if lab.run("m1", *as_member("nogroup"), *swarm, "--help").returncode:  # in root's home
-        swarm[:0] = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+@pytest.fixture(scope="module")
+def swarm(lab) -> list[str]:
+    """The words after :func:`as_member` that start the command line."""
+    words = [sys.executable, "-P", "-c", "from swarmctl.cli.main import main; main()"]
+    if lab.run("m1", *as_member("nogroup"), *words, "--help").returncode:  # in root's home
+        words[:0] = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+    return words
+
+
+@pytest.mark.parametrize("group", [SWARM_GROUP, "nogroup"])
+def test_the_doctor_marks_what_a_user_may_not_check(lab, swarm, group: str) -> None:
+    result = lab.run("m1", *as_member(group), *swarm, "doctor", "--format=json")
+    (report,) = json.loads(result.stdout)
+    statuses = {(check["Name"], check["Status"]) for check in report["Checks"]}
+    assert {("kernel", "unknown"), ("firewall", "unknown")} <= statuses
+    assert "failed" not in dict(map(reversed, statuses)), report
+    is_member = group == SWARM_GROUP
+    assert ("daemon", "ok" if is_member else "unknown") in statuses
+    assert report["Works"] == (result.returncode == 0) == is_member
+
+
+def test_only_its_group_can_use_swarm(lab, swarm) -> None:
     for command, expected in {
         "ps": "box",
         "node ls": "Leader",
@@ -84,7 +103,6 @@ def test_only_its_group_can_use_swarm(lab) -> None:
         "run --rm -- echo hello": "hello",
         "service exec db cat /run/secrets/key": "hush",
         f"image push {IMAGE}": "overswarm.invalid/",
-        "doctor": "connected to a manager",
     }.items():
         result = lab.run("m1", *as_member(SWARM_GROUP), *swarm, *command.split())
         assert expected in result.stdout, result.stderr

@@ -44,6 +44,15 @@ def routes_label(local: Iterable[IPNetwork] = ()) -> str:
     return encode_routes(host_routes(), local)
 
 
+def describe_routes() -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the encoded targets of :func:`host_routes`, and the gateways of all routes."""
+    routes, _ = _foreign_routes()
+    specific = (route for route in routes if route.target.prefixlen >= MIN_PREFIX)
+    targets = {f"{'' if route.direct else '~'}{route.target}" for route in specific}
+    gateways = {str(route.via) for route in routes if route.via}
+    return tuple(sorted(targets)), tuple(sorted(gateways))
+
+
 def uplink() -> Link | None:
     """Return the interface of the widest route (usually the default route), or None."""
     routes, links = _foreign_routes()

@@ -135,11 +135,12 @@ def doctor(
     packets that their programs never see. On a large cluster, it draws a sample. With SERVICE, it
     tests all tasks of that service, and nothing else.
 
-    The exit status is 1 if something does not work. Warnings do not count.
+    A summary repeats the failures, causes first. The exit status is 1 if something does not work,
+    or if you may not use the daemon. Warnings do not count.
     """
     from swarm.util.files import replace_file
-    from swarmctl.diagnose.check import Check, first_failure
-    from swarmctl.diagnose.output import as_json, print_checks
+    from swarmctl.diagnose.check import Check, first_failure, lacks_access
+    from swarmctl.diagnose.output import as_json, print_report
 
     examine = partial(
         call_host,
@@ -157,18 +158,16 @@ def doctor(
         else:
             report = examine(progress=progress.step)
     checks = list(map(Check.from_fields, report["checks"]))
+    remark = ""
     if bundle is not None:
         replace_file(bundle, base64.b64decode(report["bundle"]))
-    failure = first_failure(checks)
+        subject = session.address.host if session else "this host"
+        remark = (
+            f"{bundle} contains the state and log of {subject}: names and addresses, but no keys."
+        )
+    works = first_failure(checks) is None and not lacks_access(checks)
     if form:
-        fields = {"Works": failure is None, "Checks": list(map(as_json, checks))}
-        print_objects([fields], form=form)
+        print_objects([{"Works": works, "Checks": list(map(as_json, checks))}], form=form)
     else:
-        print_checks(checks, fixes=True)
-        if bundle is not None:
-            subject = session.address.host if session else "this host"
-            click.echo(
-                f"\n{bundle} contains the state and log of {subject}: names and addresses, but no"
-                " keys."
-            )
-    return int(failure is not None)
+        print_report(checks, remark=remark)
+    return int(not works)

@@ -28,6 +28,7 @@ from swarmctl.diagnose.check import (
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.health.compat_checks import judge_confinement
 from swarmctl.diagnose.health.compat_problems import fast_path_problem, host_problems
+from swarmctl.diagnose.health.hidden_addresses import judge_hidden_addresses
 from swarmctl.diagnose.health.members import judge_managers, judge_nodes, judge_stalls
 from swarmctl.diagnose.health.policy_findings import judge_specs
 from swarmctl.diagnose.health.services import all_is_well, judge_services
@@ -97,6 +98,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     yield from _judge_clients(facts)
     yield from _judge_exposure(facts)
     yield from judge_subnets(facts)
+    yield from judge_hidden_addresses(facts)
     if facts.autolock is False:
         text = "anyone who can read a manager's disk, or a copy of it, can read the swarm's keys"
         command = "swarm update --autolock=true"
@@ -147,7 +149,10 @@ def _summary(facts: ClusterFacts, name: str, text: str) -> Check:
 
 def _judge_errors(facts: ClusterFacts) -> Iterator[Check]:
     for name, error in facts.errors.items():
-        fix = f"unless the host is overloaded, run on {name}: systemctl restart swarm"
+        fix = (
+            f"if 'swarm info' works on {name}, look for a firewall, or for a second host with its"
+            " address. Otherwise, unless it is overloaded, run there: systemctl restart swarm"
+        )
         yield failed("agents", f"{name}: {error}", fix)
     for name, answer in facts.answers.items():
         if answer.error:

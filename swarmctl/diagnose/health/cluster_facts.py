@@ -135,6 +135,28 @@ class ClusterFacts:
         report = self.rollouts.get(service.id)
         return 0 if report is None else report.finished
 
+    @property
+    def has_lost_contact(self) -> bool:
+        """Whether some node cannot reach another one, or the managers."""
+        return bool(
+            self.outage
+            or self.errors
+            or any(node.status.state is not NodeState.READY for node in self.nodes.values())
+            or any(answer.gossip_missing or answer.error for answer in self.answers.values())
+            or any(attempt.error for attempt in self.connections)
+            or any(not probe.answered for probe in self.probes.values())
+        )
+
+    @property
+    def node_addresses(self) -> dict[str, str]:
+        """The known addresses of nodes, each with the name of its node."""
+        names = {attempt.target: "another node" for attempt in self.connections}
+        names |= {node.status.addr: name for name, node in self.nodes.items()}
+        for name, answer in self.answers.items():
+            names = dict.fromkeys(answer.gossip_missing, "another node") | names
+            names |= dict.fromkeys((answer.advertise_addr, answer.data_path_addr), name)
+        return names
+
     @cached_property
     def services_by_name(self) -> Mapping[str, Service]:
         return {service.spec.annotations.name: service for service in self.services.values()}

@@ -34,6 +34,7 @@ def judge_other_hosts(answers: Iterable[Answer]) -> Iterator[Check]:
             text=f"on {nodes}: {check.text}",
             fault=check.fault,
             fix=check.fix and f"on {nodes}: {check.fix}",
+            is_note=check.is_note,
         )
     for reason, names in errors.items():
         yield unknown("hosts", f"not checked: {listed(names)}: {reason}")

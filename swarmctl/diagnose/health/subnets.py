@@ -1,4 +1,4 @@
-"""Reports overlay networks that overlap the nodes' routes or local networks. This does no I/O."""
+"""Reports overlay networks that overlap the engines' local networks. This does no I/O."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Final
 
 from swarm.model import Network
 from swarm.reports.overlaps import SubnetOverlap
-from swarm.settings.routes import node_routes, overlap_warning
 from swarmctl.diagnose.check import Check, note, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 
@@ -19,23 +18,14 @@ MAX_OVERLAPS: Final = 5
 
 
 def judge_subnets(facts: ClusterFacts) -> Iterator[Check]:
-    """Yield the overlaps with each node's local networks, and one note about all other routes."""
-    explained = set()
+    """Yield the overlaps with each node's local networks."""
     for node, answer in sorted(facts.answers.items()):
-        explained |= {overlap.local_subnet for overlap in answer.overlaps}
         overlaps = sorted(answer.overlaps, key=lambda overlap: not overlap.is_gateway_bridge)
         for overlap in overlaps[:MAX_OVERLAPS]:
             yield _judge_local_network(node, _named(overlap, facts.networks))
         if others := overlaps[MAX_OVERLAPS:]:
             text = f"{node}: more overlaps with local networks: {len(others)}"
             yield note("subnets", text, "resolve those above, and run 'swarm doctor' again")
-    routes = node_routes(facts.nodes.values())
-    routes = {route for route in routes if str(route.target) not in explained}
-    texts = sorted(filter(None, (overlap_warning(network, routes) for network in facts.networks)))
-    if texts:
-        more = f"; other networks that overlap: {len(texts) - 1}" if texts[1:] else ""
-        fix = "if containers need those addresses, create the network again with another --subnet"
-        yield replace(note("subnets", texts[0] + more, fix), title="networks hide addresses")
 
 
 def _judge_local_network(node: str, overlap: SubnetOverlap) -> Check:

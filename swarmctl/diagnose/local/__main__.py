@@ -14,5 +14,5 @@ from swarmctl.diagnose.local.host import check_configuration
 
 if __name__ == "__main__":
     checks = check_configuration(Path(STATE_DIR), daemon_runs=True, vxlan_port=int(sys.argv[1]))
-    fields = ("name", "status", "text", "fault", "fix")
+    fields = ("name", "status", "text", "fault", "fix", "is_note")
     json.dump([{name: getattr(check, name) for name in fields} for check in checks], sys.stdout)

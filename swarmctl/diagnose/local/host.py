@@ -13,14 +13,22 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from swarm.contract import GOSSIP_PORT, KEEPER_NAME, MANAGER_PORT, VXLAN_PORT
+from swarm.contract import (
+    DOCKER_SOCKET,
+    GOSSIP_PORT,
+    KEEPER_NAME,
+    MANAGER_PORT,
+    RUN_DIR,
+    VXLAN_PORT,
+)
 from swarm.errors import DeadlineError, HostError
 from swarm.linux import cgroups, ipv6
 from swarm.linux.distribution import how_to_install
-from swarmctl.diagnose.check import Check, failed, note, passed, unknown, warning
+from swarmctl.diagnose.check import NO_ACCESS, Check, failed, note, passed, unknown, warning
 from swarmctl.diagnose.health.cluster import check_disk
 from swarmctl.diagnose.local import interfaces, netstate
 from swarmctl.diagnose.local.firewall import check_firewall
@@ -62,15 +70,12 @@ def check_configuration(state_dir: Path, *, daemon_runs: bool, vxlan_port: int) 
         text = f"{ipv6.DISABLED}, so it cannot run containers on networks with IPv6"
         yield note("features", text, f"if you need such networks, {ipv6.REMEDY}")
     yield from check_programs(f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin")
-    if daemon_runs and (snap := snap_problem()):
+    if daemon_runs and not denies_access(Path(RUN_DIR, DOCKER_SOCKET)) and (snap := snap_problem()):
         yield warning("programs", snap.text, snap.remedy)
     yield _check_clock()
     yield from _check_interfaces(vxlan_port)
     if not daemon_runs:
-        while not state_dir.exists():
-            state_dir = state_dir.parent
-        disk = shutil.disk_usage(state_dir)
-        yield check_disk(platform.node(), disk.free, disk.total)
+        yield _check_state_disk(state_dir)
         yield _check_ports()
     if os.geteuid() == 0:
         # If the daemon is running, its ports are tested with real packets instead.
@@ -78,6 +83,22 @@ def check_configuration(state_dir: Path, *, daemon_runs: bool, vxlan_port: int) 
         yield from check_firewall(untested_ports)
     else:
         yield unknown("firewall", "only root can read the firewall rules")
+
+
+def denies_access(path: Path) -> bool:
+    """Return whether this user lacks the permission to connect to a Unix socket."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as sock:
+        try:
+            sock.connect(str(path))
+        except OSError as error:
+            return isinstance(error, PermissionError)
+    return False
+
+
+def judge_denial(error: str) -> Iterator[Check]:
+    """Mark what cannot be checked without access to the daemon's socket."""
+    yield replace(unknown("daemon", error), fault=NO_ACCESS)
+    yield unknown("cluster", "nodes and services cannot be checked without the daemon")
 
 
 def judge_absent_daemon(error: str) -> Check:
@@ -141,7 +162,7 @@ def judge_features(release: str, features: Sequence[Mapping[str, Any]]) -> Itera
             text, _, remedy = feature["error"].partition(": ")
             yield failed("programs", text, remedy)
         elif feature["optional"]:
-            yield warning("features", text, feature["error"])
+            yield note("features", text, feature["error"])
         else:
             yield failed("kernel", text, feature["error"])
 
@@ -153,7 +174,7 @@ def check_programs(path: str) -> list[Check]:
         missing = [name for name in programs if shutil.which(name, path=path) is None]
         if missing:
             text = f"'{command}' does not work without {', '.join(missing)}"
-            warnings.append(warning("programs", text, how_to_install(*missing)))
+            warnings.append(note("programs", text, how_to_install(*missing)))
     names = ", ".join(name for programs in PROGRAMS.values() for name in programs)
     return warnings or [passed("programs", f"{names} are installed")]
 
@@ -164,11 +185,21 @@ def check_cgroups() -> Iterator[Check]:
         yield note("host", problem.text, problem.remedy)
 
 
+def _check_state_disk(state_dir: Path) -> Check:
+    try:
+        disk = shutil.disk_usage(state_dir)
+    except (FileNotFoundError, NotADirectoryError):
+        return _check_state_disk(state_dir.absolute().parent)
+    except OSError as error:
+        return unknown("disk", f"cannot read the free space of {state_dir}: {error.strerror}")
+    return check_disk(platform.node(), disk.free, disk.total)
+
+
 def _check_clock() -> Check:
     buffer = ctypes.create_string_buffer(_TIMEX)  # modes = 0: only read
     if ctypes.CDLL(None).adjtimex(buffer) != _TIME_ERROR:
         return passed("clock", "the clock is synchronised")
-    return warning(
+    return note(
         "clock",
         "this host's clock is not synchronised; nodes refuse certificates if clocks differ by "
         "hours",
@@ -186,6 +217,8 @@ def _check_interfaces(vxlan_port: int) -> Iterator[Check]:
     confusable = list(interfaces.judge_names_with_firewalld(links))
     if confusable and _firewalld_runs():
         yield from confusable
+    elif confusable and os.geteuid() != 0 and shutil.which("firewall-cmd"):
+        yield unknown("interfaces", "only root can tell whether firewalld trusts those named gw*")
 
 
 def _firewalld_runs() -> bool:

@@ -1,0 +1,77 @@
+"""Reports aliases that several stacks use on one network. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from swarm.api import codec
+from swarm.model import Service
+from swarmctl.diagnose.check import Check, note, warning
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.text import listed
+from swarmctl.warnings.shared_names import SharedNames, WrongAnswer
+
+FAULT: Final = "shared-alias"
+
+
+def judge_aliases(facts: ClusterFacts, service: str = "") -> Iterator[Check]:
+    """Yield at most one check for each network, about all services or the one with this name.
+
+    It is a warning if a stack's own clients can be misled, and advice if only others can.
+    """
+    networks = {network.id: codec.encode(network.spec) for network in facts.networks}
+    shared = SharedNames((codec.encode(it.spec) for it in facts.services.values()), networks)
+    serving = {name for name, it in facts.services_by_name.items() if _holds_names(it)}
+    misleading = defaultdict(list)
+    for wrong in sorted(shared.wrong_answers()):
+        if wrong.other in serving and service in {"", wrong.client, wrong.meant, wrong.other}:
+            misleading[wrong.network].append(wrong)
+    ambiguous: dict[str, dict[str, list[str]]] = defaultdict(dict)
+    for (network, name), owners in sorted(shared.owners.items()):
+        active = [owner for owner in owners if owner in serving]
+        is_concerned = not service or network in shared.names[service]
+        if is_concerned and len({shared.stacks[owner] for owner in active}) > 1:
+            ambiguous[network][name] = active
+    yield from map(_judge_misleading, misleading.values())
+    for network, names in ambiguous.items():
+        if network not in misleading:
+            yield _judge_ambiguous(network, names, service)
+
+
+def _holds_names(service: Service) -> bool:
+    """Return whether a service is meant to run. Otherwise, its names yield to all others."""
+    replicated = service.spec.replicated
+    is_idle = replicated is not None and not replicated.replicas
+    return not (service.stopped or is_idle or service.job_status)
+
+
+def _judge_misleading(answers: Collection[WrongAnswer]) -> Check:
+    first = next(iter(answers))
+    lookup = first.client, first.name
+    others = {wrong.other for wrong in answers if (wrong.client, wrong.name) == lookup}
+    text = (
+        f"if {first.client} connects to {first.name}, it can reach {listed(others)} on network"
+        f" {first.network} instead of {first.meant}"
+    )
+    if rest := [wrong for wrong in answers if (wrong.client, wrong.name) != lookup]:
+        clients = listed({wrong.client for wrong in rest})
+        text += f"; likewise {clients} with {listed({wrong.name for wrong in rest})}"
+    fix = (
+        f"connect to full names, such as {first.meant}. To end this warning, give the services"
+        f" different names in their stack files, or take them off {first.network}"
+    )
+    return warning("aliases", text, fix, FAULT)
+
+
+def _judge_ambiguous(network: str, names: dict[str, list[str]], service: str) -> Check:
+    name = max(names, key=lambda name: service in names[name])
+    text = f"on network {network}, the name {name} leads to any of {listed(names[name])}"
+    if others := names.keys() - {name}:
+        text += f"; several stacks also use {listed(others)}"
+    fix = (
+        f"let clients on {network} use full names, such as {min(names[name])}. A proxy that finds"
+        " services by their labels, as Traefik does, is not affected"
+    )
+    return note("aliases", text, fix, FAULT)
