@@ -271,7 +271,10 @@ class Resolver:
             path.obstacle = f"only the server has {found.extra}"
             report.warn(f"it does not travel with the release, because {path.obstacle}")
         elif found.differs:
-            report.warn(f"it differs from {path.earlier} on the server, which is no longer mounted")
+            report.warn(
+                f"it differs from {path.earlier} on the server, which is no longer mounted: if"
+                " that is the right one, such as a renewed certificate, mount that absolute path"
+            )
 
     def _send(self, path: _Path, sources: Sources) -> None:
         tree = path.tree
@@ -324,6 +327,11 @@ class Resolver:
             report.refuse(f"it is a file, but {where} is a directory: replace that with the file")
         elif path.was_carried and not now.has_content and not path.is_written:
             report.refuse(f"it no longer travels, because {path.obstacle}, and {where} is empty")
+        elif path.was_carried and path.tree.obstacle and not self._is_in_place:
+            report.refuse(
+                f"it no longer travels, because {path.obstacle}, and the server's copy may be out"
+                f" of date: build it into the image, or copy it there and mount {path.on_server}"
+            )
         elif path.was_carried or (path.tree.obstacle and path.tree.has_content):
             report.warn(f"{where} is mounted instead, because {path.obstacle}")
         elif path.tree.has_content and not now.has_content and not path.mounted:
@@ -379,6 +387,10 @@ class Resolver:
             advice = f"name one once, with '{OPTION} {example}'"
             if path.is_written and path.tree.has_content:
                 advice += ", or add :ro if the service only reads it"
+            if path.is_written:
+                advice += ". If the project has run there before, name the directory with its data"
+            elif not path.tree.exists:
+                advice = f"check its spelling, or {advice}"
             self._report.about(path.name).refuse(
                 f"{path.obstacle}, so it must be on the server, where the project has no directory"
                 f" yet: {advice}"

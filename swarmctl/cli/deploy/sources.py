@@ -39,8 +39,10 @@ def find_sources(
     session = session_of(host)
     if not (session or named or was_deployed_from_elsewhere(project.name, cluster)):
         return Sources(project)
-    if not named.isprintable():
-        raise InvalidArgumentError(f"{OPTION} needs the path of a directory, such as /srv/shop")
+    if not named.isprintable() or ":" in named.partition("/")[0]:
+        raise InvalidArgumentError(
+            f"{OPTION} needs the path of a directory without the host, such as /srv/shop"
+        )
     home = session.home if session else str(Path.home())
     if named:
         start = home if session or named.startswith("~") else str(Path.cwd())

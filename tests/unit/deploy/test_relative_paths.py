@@ -16,6 +16,7 @@ from swarm.api.docker.swarmkit.objects_pb2 import Config, Secret
 from swarm.api.overswarm.v1.releases_pb2 import Release, ReleaseContent
 from swarm.docker import file_archive
 from swarm.docker.file_archive import Entry, Kind, unpack
+from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL
 from swarm.model import EngineDescription, NodeDescription
 from swarm.settings.compose import DIRECTORY
@@ -220,7 +221,8 @@ def test_a_pipe_does_not_travel(tmp_path):
 
 def test_data_needs_a_directory_which_is_then_remembered(laptop, server, cluster):
     checkout(laptop, DATA, files={"data/.gitkeep": ""})
-    assert "'--server-directory /srv/shop'" in errors(from_laptop(laptop, cluster))
+    assert "'--server-directory /srv/shop'. If the project" in errors(from_laptop(laptop, cluster))
+    assert "check its spelling" in errors(from_laptop(checkout(laptop / "other", CONF), cluster))
     labels = {
         "com.docker.compose.project": "shop",
         "com.docker.compose.project.working_dir": "/a b",
@@ -259,7 +261,27 @@ def test_files_that_only_another_laptop_has_are_not_lost(laptop, server, cluster
     (server / "conf").mkdir()
     assert "no longer travels" in errors(from_laptop(laptop, running))
     write(server, {"conf/a": ""})
-    assert "is mounted instead" in warnings(from_laptop(laptop, running))
+    assert f"copy it there and mount {server}/conf" in errors(from_laptop(laptop, running))
+
+
+def test_files_that_outgrow_the_limit_do_not_return_to_an_old_copy(
+    laptop, server, cluster, deployed
+):
+    checkout(server, CONF, files={"conf/a": "old"})
+    running = deployed(
+        from_laptop(checkout(laptop, CONF, files={"conf/a": "new"}), cluster, server)
+    )
+    large = {"conf/photo": random.Random(1).randbytes(600 * 1024)}
+    assert "may be out of date" in errors(from_laptop(write(laptop, large), running))
+    stack = on_manager(write(server, large), running)
+    assert mounted(stack) == [f"{server}/conf"]
+    assert "is mounted instead" in warnings(stack)
+    assert mounted(from_laptop(checkout(laptop, "./conf:/etc/conf"), running)) == [f"{server}/conf"]
+
+
+def test_a_directory_in_the_notation_of_scp_is_refused(laptop, cluster):
+    with pytest.raises(InvalidArgumentError, match="without the host"):
+        on_manager(checkout(laptop, DATA), cluster, "deploy@shop:/srv/shop")
 
 
 @pytest.mark.parametrize(
