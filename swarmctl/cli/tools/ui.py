@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import os
+import sys
+import threading
+import webbrowser
 from pathlib import Path
 from typing import Final
 
@@ -67,12 +71,19 @@ async def _serve(host: str | None, address: str, port: int) -> None:
                 " --listen"
             ) from error
         shown = f"[{address}]" if ":" in address else address
-        click.echo(
-            f"Open http://{shown}:{site.port}/?secret={server.secret}\nPress Ctrl-C to stop."
-        )
+        url = f"http://{shown}:{site.port}/?secret={server.secret}"
+        click.echo(f"Open {url}\nPress Ctrl-C to stop.")
+        if session_of(host) and _has_browser():
+            threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
         await _until_disconnected(asyncio.create_task(source.run()), host)
     finally:
         await runner.cleanup()
+
+
+def _has_browser() -> bool:
+    """Return whether a person runs this on a desktop. A text browser would take the terminal."""
+    variables = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
+    return sys.stdout.isatty() and (sys.platform == "darwin" or any(map(os.getenv, variables)))
 
 
 async def _until_disconnected(serving: asyncio.Task[None], host: str | None) -> None:
