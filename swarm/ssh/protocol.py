@@ -24,3 +24,6 @@ A connection carries one JSON object with ``name`` and ``arguments``, and then o
 
 SOCKETS: Final = (DAEMON_SOCKET, DOCKER_SOCKET, CALL_SOCKET)
 """The names of the relay's sockets, which are also the targets of the multiplexer's streams."""
+
+RUN_AGAIN: Final = ": run the command again"
+"""The end of the error about a lost connection."""

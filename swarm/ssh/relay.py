@@ -22,7 +22,7 @@ from typing import IO, Any, Final, NoReturn
 from swarm.ssh import failures
 from swarm.ssh.address import Address, address_of
 from swarm.ssh.multiplexer import Multiplexer
-from swarm.ssh.protocol import GREETING, SERVER_COMMAND, SOCKETS
+from swarm.ssh.protocol import GREETING, RUN_AGAIN, SERVER_COMMAND, SOCKETS
 
 QUIET_SECONDS: Final = 3.0
 """How long ssh's messages are held back, in case they must become a single error."""
@@ -120,7 +120,7 @@ class _Relay:
         except OSError as error:
             reason = str(error)
         host = self._address.host
-        self._close(f"the SSH connection to {host} was lost ({reason}): run the command again")
+        self._close(f"the SSH connection to {host} was lost ({reason}){RUN_AGAIN}")
 
     def _read_greeting(self) -> dict[str, Any] | None:
         notice = Timer(QUIET_SECONDS, self._show_waiting)

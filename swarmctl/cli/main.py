@@ -10,7 +10,7 @@ import sys
 from swarm.errors import SwarmError
 from swarm.process.daemon_socket import ssh_sessions
 from swarm.process.footprint import GC_THRESHOLDS
-from swarm.ssh.protocol import SERVER_COMMAND
+from swarm.ssh.protocol import RUN_AGAIN, SERVER_COMMAND
 from swarmctl.cli.api import Api
 from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import print_error
@@ -53,7 +53,8 @@ def invoke(arguments: list[str]) -> int:
 def _cause_of(error: str) -> str:
     """Return an error's text, unless it only results from a lost SSH connection."""
     for session in ssh_sessions():
-        if session.directory and (failure := session.failure()) and str(failure) not in error:
+        failure = session.failure() if session.directory else None
+        if failure and str(failure).removesuffix(RUN_AGAIN) not in error:
             return str(failure)
     return error
 

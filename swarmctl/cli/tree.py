@@ -205,8 +205,8 @@ def _require_host(ctx: click.Context, host: str | None) -> None:
         hint = f". For a project, use 'swarm compose {name}'" if is_ambiguous else ""
         raise InvalidArgumentError(
             f"'swarm {name}' works only on the host itself: log in with"
-            f" '{address.login_command()}' and run it there, or unset SWARM_HOST to run it here"
-            + hint
+            f" '{address.login_command()}' and run it there, or run it here without"
+            f" {'--host' if host else 'SWARM_HOST'}{hint}"
         )
     if sys.platform != "linux":
         raise HostError(f"'swarm {name}' needs Linux: log in to a Linux host and run it there")
@@ -247,6 +247,8 @@ def _usage_hint(error: click.UsageError) -> str:
     if error.ctx is None:
         return ""
     hint = f" See '{error.ctx.command_path} --help'."
+    if isinstance(error, click.NoSuchOption) and error.option_name in {"--host", "-H"}:
+        return " To select a daemon, put --host first, as in 'swarm --host ADDRESS node ls'."
     if isinstance(error, click.NoSuchOption) and error.ctx.command_path == "swarm service create":
         return f" If it belongs to the service's command, put '--' before the command.{hint}"
     return hint

@@ -247,6 +247,19 @@ def test_the_web_ui_is_on_the_laptops_loopback(site):
     site.await_no_leftovers()
 
 
+def test_the_web_ui_opens_in_the_laptops_browser(site):
+    site.laptop.write("browser", '#!/bin/sh\ncurl -fsSLb "" -o ~/page "$1"; kill -INT $PPID')
+    site.run("chmod +x ~/browser; BROWSER=~/browser script -qc 'swarm ui' /dev/null")
+    assert "<html" in site.run("cat ~/page")
+
+
+def test_advice_that_changes_the_swarm_names_the_host(site):
+    site.laptop.write("broken.yaml", "services: {web: {command: ['false']}}")
+    deploy = f"swarm --host ssh://{LOGIN}@m1 deploy -f compose.yaml -f ~/broken.yaml --timeout 1s"
+    error = site.run(f"unset SWARM_HOST; ! {deploy} 2>&1")
+    site.run(f"unset SWARM_HOST; {re.search('run: (swarm .*)', error)[1]}")
+
+
 def test_dockers_client_lists_stacks(site):
     assert "site" in site.run("swarm stack ls --format '{{.Name}}'").split()
 

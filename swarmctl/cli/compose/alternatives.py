@@ -10,7 +10,8 @@ _GRACE_PERIOD: Final = "set stop_grace_period in the file, or limit the wait wit
 _DEPLOY_FIRST: Final = "a one-off task has the deployed image, so run 'swarm compose up' first"
 
 _COMMANDS: Final = {
-    "bridge build config convert publish push version": _OF_COMPOSE,
+    "bridge config convert publish push version": _OF_COMPOSE,
+    "build": "'swarm compose up' builds; to only build, use 'docker compose build' with an engine",
     "attach": "use 'swarm compose logs -f' or 'swarm compose exec'",
     "commit export": "use 'docker {name}' on the node that 'swarm compose ps' shows",
     "cp": "use 'swarm compose exec -T SERVICE tar ...', or 'docker cp' on the task's node",

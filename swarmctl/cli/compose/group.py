@@ -116,6 +116,7 @@ class _Compose(Group):
 def compose(**_: Any) -> None:
     """Work with a project on all nodes, in the words of Docker Compose.
 
-    Run these commands on a manager. They find the project as Compose does: by the Compose file in
-    this directory or above, -f, COMPOSE_PROJECT_NAME or -p. The last two need no file.
+    Run these commands on a manager, or with SWARM_HOST=ssh://USER@MANAGER. They find the project as
+    Compose does: by the Compose file in this directory or above, -f, COMPOSE_PROJECT_NAME or -p.
+    The last two need no file.
     """

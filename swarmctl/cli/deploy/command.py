@@ -55,8 +55,9 @@ def deploy(
 ) -> None:
     """Build and deploy a Compose project, without a registry.
 
-    Run this on a manager, in the project's directory. It builds the images, pushes them to the
-    managers, prints what will change, and updates the services in the order of depends_on.
+    Run this in the project's directory, on a manager or with SWARM_HOST=ssh://USER@MANAGER. It
+    builds the images, pushes them to the managers, prints what will change, and updates the
+    services in the order of depends_on.
 
     The exit status is 0 only if the new version runs. An interrupted deployment can be repeated.
     A deployment that changes something is a release, which 'swarm compose rollback' undoes.

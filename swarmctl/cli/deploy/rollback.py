@@ -13,6 +13,7 @@ from swarm.api.overswarm.v1.images_pb2 import ListImagesRequest
 from swarm.client import Client
 from swarm.errors import PreconditionError, SwarmError
 from swarm.images.reference import is_swarm_image
+from swarm.process.daemon_socket import ssh_sessions
 from swarm.reports.facts import InventoryQuestion
 from swarm.reports.releases import RELEASES_WITH_IMAGES, default_target, is_good, origin_of
 from swarmctl.cli.api import Api
@@ -119,7 +120,8 @@ def _with_advice(error: SwarmError, project: str, target: pb.Release) -> Precond
 
 
 def _command(project: str, target: pb.Release) -> str:
-    return f"swarm compose rollback -p {shlex.quote(project)} {target.number}"
+    host = "".join(f" --host {shlex.quote(str(session.address))}" for session in ssh_sessions())
+    return f"swarm{host} compose rollback -p {shlex.quote(project)} {target.number}"
 
 
 def _why_no_rollback(lock: ProjectLock, last: int) -> str:

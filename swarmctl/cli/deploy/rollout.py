@@ -14,6 +14,7 @@ from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.docker.convert import Json, from_json
 from swarm.errors import DeadlineError, PreconditionError, StaleError, SwarmError, UnavailableError
 from swarm.process.daemon_socket import DaemonUnreachableError
+from swarm.ssh.session import SshError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.at_once import AtOnce
 from swarmctl.cli.deploy.failure import describe_task, describe_unreachable
@@ -123,6 +124,8 @@ class Rollout:
         except TRANSIENT as error:
             self._show(name, f"retrying: {error}")
             return False
+        except SshError:  # The service is not at fault.
+            raise
         except SwarmError as error:
             raise self._failure(name, str(error)) from error
 

@@ -11,6 +11,7 @@ import grpc
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.client import Client, translate_error
 from swarm.errors import InvalidArgumentError, UnavailableError
+from swarm.ssh.protocol import RUN_AGAIN
 from swarmctl.cli.containers.commands import exec_options
 from swarmctl.cli.containers.stream import StreamCall, exit_code_125, run_stream, terminal_size
 from swarmctl.cli.parsing.inputs import environment
@@ -64,5 +65,6 @@ def run_remotely(client: Client, call: StreamCall, first: local_pb2.StreamOpen) 
     except grpc.RpcError as error:
         if not started.is_set():
             raise
-        reason = translate_error(error, str(client.path))
+        # Repeating the command may do harm.
+        reason = str(translate_error(error, str(client.path))).removesuffix(RUN_AGAIN)
         raise UnavailableError(f"the result of the command is unknown: {reason}") from error

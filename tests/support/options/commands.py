@@ -27,8 +27,8 @@ UNTRIED = {
     "restore": "--log --log-cert",
     "update": "--log --log-cert",
     # They need a registry, a second platform, a slow push, a second manager with images, or a
-    # failed release, as in tests/lab/test_releases.py.
-    "deploy": "--pull --rollback-on-failure --with-registry-auth",
+    # failed release, as in tests/lab/test_releases.py, or a laptop, as in test_laptop_mounts.py.
+    "deploy": "--pull --rollback-on-failure --server-directory --with-registry-auth",
     "compose rollback": "--dry-run --project-name --timeout --with-registry-auth",
     "image push": "--platform --quiet",
     "node demote": "--force",
