@@ -171,7 +171,7 @@ async def _exchange(prepared: _Prepared, seconds: float, *, ignored: type[OSErro
         for _ in range(ATTEMPTS):
             with contextlib.suppress(ignored):
                 prepared.sock.send(prepared.data)
-            if prepared.packet.protocol == "udp":
+            if prepared.packet.protocol == "udp" or prepared.packet.is_held:
                 break
             deadline = loop.time() + seconds / ATTEMPTS
             while loop.time() < deadline:

@@ -103,11 +103,12 @@ def _with_way_out(
     nowhere = ip_address(NOWHERE)
     if netlink.route_to(nowhere) is None:
         return replace(task, way_out=WayOut.NO_ROUTE)
-    if other_node is not None and leads_to_host(other_node):
-        return replace(task, outside_address=str(other_node))
     if not leads_to_host(nowhere):
         return replace(task, way_out=WayOut.OWN_ROUTE)
-    if not host_has_way_out:
+    task = replace(task, leaves_through_host=True)
+    if other_node is not None and leads_to_host(other_node):
+        return replace(task, outside_address=str(other_node))
+    if not host_has_way_out:  # Compatibility with 0.12: its doctor would report a failure.
         return replace(task, way_out=WayOut.HOST_HAS_NONE)
     return replace(task, outside_address=NOWHERE)
 

@@ -16,6 +16,7 @@ from agent.dataplane.drivers.trace_table import TraceTable
 from agent.dataplane.names import WATCH_TABLE
 from agent.diagnostics import packet_format, watch_rules
 from agent.diagnostics.packet_format import Identity
+from agent.diagnostics.uplinks import Uplinks
 from agent.linux import sysctl
 from agent.linux.rtnetlink import RTN_LOCAL, RouteSocket
 from swarm.errors import ExhaustedError, HostError, NotFoundError, SwarmError
@@ -77,6 +78,7 @@ class _Observer:
                 stack.callback(table.close)
                 table.open()
             self._resources = stack.pop_all()
+        self._uplinks = Uplinks(self._routes)
 
     def addresses(self) -> list[IPAddress]:
         return [address.ip for _, address in self._routes.addresses()]
@@ -126,6 +128,9 @@ class _Observer:
             rule, may_select = self._describe(progress.drop)
             table = progress.drop.table
             return replace(sighting, drop=rule, drop_table=table, drop_may_select=may_select)
+        is_outbound = self.namespace.is_host and packet.protocol == packet_format.TCP
+        if is_outbound and sighting.is_held:
+            return replace(sighting, uplink=self._uplinks.examine(progress.first.packet, packet))
         if hook is Hook.ROUTING:
             return replace(sighting, routing_fault=self._routing_fault(packet))
         if hook is Hook.DELIVERED:

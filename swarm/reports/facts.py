@@ -496,6 +496,7 @@ class TaskFacts:
     outside_address: str = ""
     spec_digest: str = ""
     queues: tuple[QueueFacts, ...] = ()
+    leaves_through_host: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

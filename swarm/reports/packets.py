@@ -49,6 +49,15 @@ class Reply(StrEnum):
     REFUSED = "refused"
 
 
+class GatewayState(StrEnum):
+    """What ARP requests have shown about a host's gateway."""
+
+    UNKNOWN = ""
+    ANSWERS = "answers"
+    SILENT = "silent"
+    MISADDRESSED = "misaddressed"
+
+
 class WatchStep(StrEnum):
     START = "start"
     READ = "read"
@@ -72,6 +81,7 @@ class Packet:
     protocol: str = ""
     address: str = ""
     port: int = 0
+    is_held: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,6 +112,17 @@ class WatchQuestion:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class UplinkFacts:
+    error: str = ""
+    gateway: str = ""
+    gateway_state: str = ""
+    routes_replies: bool = False
+    admits_replies: bool = False
+    drops_replies: bool = False
+    reply_rule: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Sighting:
     token: int = 0
     is_reply: bool = False
@@ -119,6 +140,7 @@ class Sighting:
     drop_may_select: bool = False
     routing_fault: str = ""
     reply_on: str = ""
+    uplink: UplinkFacts | None = None
 
     @property
     def hook(self) -> str:

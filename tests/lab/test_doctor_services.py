@@ -185,6 +185,46 @@ FAULTS = [
         id="no masquerading",
     ),
     pytest.param(
+        "w1",
+        "iptables -I DOCKER-USER -i eth0 ! -s 192.0.2.0/24 -j DROP",
+        "iptables -D DOCKER-USER 1",
+        ["warning outbound outside: *web.1 on w1*DOCKER-USER*drops the replies from outside*"],
+        id="only nodes may reply",
+    ),
+    pytest.param(
+        "w1",
+        "iptables -I DOCKER-USER -o eth0 ! -d 192.0.2.0/24 -m conntrack --ctstate NEW -j DROP",
+        "iptables -D DOCKER-USER 1",
+        ["warning outbound outside: *end on w1*DOCKER-USER*towards an outside address*"],
+        id="only nodes may be asked",
+        marks=release,
+    ),
+    pytest.param(
+        "w1",
+        "ip route delete default",
+        "ip route add default via 192.0.2.254",
+        ["warning outbound outside: *web.1 on w1: w1 has no route to outside addresses*"],
+        id="no default route",
+    ),
+    pytest.param(
+        "w1",
+        firewall("prerouting", "ip daddr != 192.0.2.0/24 tcp dport 443 meta mark set 64")[0]
+        + "; ip rule add fwmark 64 table 64 priority 1"
+        + "; ip route add default via 192.0.2.200 table 64",
+        "nft delete table inet mine; ip rule delete priority 1; ip route flush table 64",
+        ["failed outbound outside: *the gateway 192.0.2.200 of w1 does not answer ARP*"],
+        id="a mark leads to a dead gateway",
+        marks=release,
+    ),
+    pytest.param(
+        "w1",
+        "ip rule add iif lo to 203.0.113.0/24 prohibit",
+        "ip rule delete iif lo to 203.0.113.0/24 prohibit",
+        [],
+        id="only the host itself has no route",
+        marks=release,
+    ),
+    pytest.param(
         "web",
         "ip rule add to 192.0.2.0/24 table main priority 1",
         "ip rule delete priority 1",

@@ -18,6 +18,7 @@ from swarm.reports.facts import Question
 from swarm.reports.packets import (
     MAX_PACKETS,
     TOKEN_BITS,
+    Hook,
     Namespace,
     Packet,
     ReplyFacts,
@@ -34,7 +35,7 @@ ANSWER_SECONDS: Final = 1.5
 """How long a sender waits for the answer to a test packet."""
 
 PAUSES: Final = (0.05, 0.25, 1.0, 2.0)
-"""Seconds before each further look for a UDP packet that is under way.
+"""Seconds before each further look for a UDP packet or a held one that is under way.
 
 They outlast a neighbour lookup, so that no delayed packet arrives after the watch has ended.
 """
@@ -126,7 +127,8 @@ class _Run:
             if reason := self._why_unwatched(journey.watched):
                 self._unsent[token] = reason
             else:
-                packets[journey.path[0].node_id].append(replace(journey.packet, token=token))
+                packet = replace(journey.packet, token=token, is_held=journey.is_held_locally)
+                packets[journey.path[0].node_id].append(packet)
         questions = {
             node_id: Question(send=SendQuestion(packets=tuple(own), seconds=ANSWER_SECONDS))
             for node_id, own in packets.items()
@@ -149,9 +151,13 @@ class _Run:
 
     def _is_under_way(self, token: int) -> bool:
         outcome = self._outcome(token)
-        if outcome.journey.packet.protocol != "udp" or outcome.untested or outcome.answer.error:
+        is_one_way = outcome.journey.packet.protocol == "udp" or outcome.journey.is_held_locally
+        if not is_one_way or outcome.untested or outcome.answer.error:
             return False
-        has_ended = any(sighting.drop or sighting.is_held for _, sighting in outcome.there)
+        has_ended = any(
+            seen.drop or seen.is_held or seen.routing_fault or seen.hook == Hook.DELIVERED
+            for _, seen in outcome.there
+        )
         return not has_ended
 
     def _outcome(self, token: int) -> Outcome:

@@ -89,6 +89,11 @@ class Journey:
     steering: tuple[Hop, Packet] | None = None
     hold: Hop | None = None
 
+    @property
+    def is_held_locally(self) -> bool:
+        """Whether the packet stays on its sender's node, so that it needs no second attempt."""
+        return self.hold is not None and self.hold.node_id == self.path[0].node_id
+
 
 class Seen(NamedTuple):
     hop: Hop

@@ -3,42 +3,42 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from swarm.contract import GOSSIP_PORT
 from swarm.reports.facts import WayOut
 from swarm.reports.packets import NOWHERE, Packet
-from swarmctl.diagnose.paths.packets import (
-    Journey,
-)
-from swarmctl.diagnose.probes.model import (
-    Probe,
-    Subject,
-    SurveyedTask,
-    Topic,
-)
+from swarmctl.diagnose.paths.packets import Hop, Journey
+from swarmctl.diagnose.probes.model import Probe, Subject, SurveyedTask, Topic, untested
+from swarmctl.diagnose.probes.outbound import EARLIER_RELEASE, Test
+from swarmctl.diagnose.probes.plan import Planned
+
+_HTTPS: Final = 443
 
 
-def plan_way_out(task: SurveyedTask) -> Iterator[Probe]:
-    """Yield a packet to another node, or else one that is held before it leaves the host."""
+def plan_way_out(task: SurveyedTask) -> Iterator[Planned]:
+    """Yield a packet to another node, and one to the outside that is held on the task's host."""
     facts = task.facts
-    if facts.way_out != WayOut.OPEN or not facts.outside_address:
+    if facts.way_out not in {WayOut.OPEN, WayOut.HOST_HAS_NONE}:
         return
-    host = task.node.host
-    is_held = facts.outside_address == NOWHERE
-    packet = Packet(
-        container_id=facts.container_id,
-        protocol="tcp",
-        address=facts.outside_address,
-        port=443 if is_held else GOSSIP_PORT,
-    )
-    yield Probe(
-        subject=Subject(Topic.OUTBOUND, facts.service, facts.id, "way"),
+    has_other_node = facts.outside_address not in {"", NOWHERE}
+    if has_other_node:
+        yield _probe(task, Test.NODE, facts.outside_address, GOSSIP_PORT, hold=None)
+    if has_other_node and not facts.leaves_through_host:
+        # Compatibility with 0.12: it does not say whether a VPN would carry the packet away.
+        subject = Subject(Topic.OUTBOUND, facts.service, facts.id, Test.OUTSIDE)
+        yield untested(subject, "the way out of {}", EARLIER_RELEASE)
+    else:
+        yield _probe(task, Test.OUTSIDE, NOWHERE, _HTTPS, hold=task.node.host)
+
+
+def _probe(task: SurveyedTask, test: Test, address: str, port: int, hold: Hop | None) -> Probe:
+    facts = task.facts
+    packet = Packet(container_id=facts.container_id, protocol="tcp", address=address, port=port)
+    watched = (hold,) if hold else ()
+    return Probe(
+        subject=Subject(Topic.OUTBOUND, facts.service, facts.id, test),
         title=str(task),
-        journey=Journey(
-            packet=packet,
-            path=(task.hop, host),
-            watched=(host,) if is_held else (),
-            hold=host if is_held else None,
-        ),
+        journey=Journey(packet=packet, path=(task.hop, task.node.host), watched=watched, hold=hold),
         tasks={task.hop: task},
     )

@@ -21,7 +21,7 @@ _ALL_IS_WELL: Final = {
     Topic.PUBLISHED: "published ports answer",
     Topic.OVERLAY: "tasks answer on their networks",
     Topic.NAMES: "tasks resolve the swarm's names",
-    Topic.OUTBOUND: "tasks have a way out of their hosts",
+    Topic.OUTBOUND: "the hosts let packets out and replies in, and their gateways answer",
 }
 
 

@@ -20,7 +20,8 @@ class Finding:
     Attributes:
         probe: its packet, or None if it rests on the nodes' answers alone.
         is_unexplained: the packet has failed, but could not be followed.
-        is_excused: the packet has failed, for a reason that says nothing against its path.
+        is_excused: the packet has not passed the test, for a reason that says nothing against
+            its path.
         is_unconfirmed: it is a problem that the latest round could not test again.
     """
 

@@ -24,7 +24,14 @@ from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.paths.follow import follow
 from swarmctl.diagnose.paths.packets import Cause, Ending, Outcome
-from swarmctl.diagnose.probes import plan, plan_outbound, plan_overlay, plan_published, verdicts
+from swarmctl.diagnose.probes import (
+    outbound,
+    plan,
+    plan_outbound,
+    plan_overlay,
+    plan_published,
+    verdicts,
+)
 from swarmctl.diagnose.probes.interior import judge_task
 from swarmctl.diagnose.probes.model import Clients, Probe, Result, Subject, Survey, untested
 from swarmctl.diagnose.probes.plan_overlay import Coverage
@@ -167,7 +174,7 @@ class _Tester:
         if needs_last_round(findings):
             time.sleep(PAUSE)
             findings = self._repeat(survey, findings)
-        results = [finding.reported() for finding in findings]
+        results = list(outbound.merge(finding.reported() for finding in findings))
         results += watch_queues(survey.tasks, partial(look_again, self._nodes))
         return conclude(results, survey.tasks)
 
@@ -201,7 +208,7 @@ class _Tester:
         for probe, outcome in zip(probes, outcomes, strict=True):
             result = _with_client(self._judge(probe, outcome), probe, outcome)
             is_excused = result.status is Status.UNKNOWN and not outcome.untested
-            is_unexplained = bool(outcome.blind_spot)
+            is_unexplained = bool(outcome.blind_spot) and not verdicts.has_passed(probe, outcome)
             findings.append(
                 Finding(result, probe, is_unexplained=is_unexplained, is_excused=is_excused)
             )
@@ -214,8 +221,9 @@ class _Tester:
             yield from judge_task(task)
         tasks = [task for task in survey.tasks if not task.facts.error]
         yield from compare_replicas(tasks)
-        for task in tasks:
+        for task in tasks:  # Together, so that few runs have to read the hosts' firewalls.
             yield from plan_outbound.plan_way_out(task)
+        for task in tasks:
             yield from plan_published.plan_ports(task, survey.nodes)
         if subjects is not None:
             yield from plan_overlay.plan_overlay(clients, Coverage.ALL)
@@ -254,6 +262,8 @@ class _Tester:
         subject = probe.subject
         if outcome.untested:
             return untested(subject, "{}", f"of an error on {outcome.untested}")
+        if result := outbound.judge_host(probe, outcome):
+            return result
         if verdicts.has_passed(probe, outcome):
             return Result(subject=subject, status=Status.OK)
         if outcome.blind_spot:

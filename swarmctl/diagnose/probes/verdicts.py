@@ -130,8 +130,9 @@ def judge(probe: Probe, outcome: Outcome, ending: Ending) -> Result:
     if probe.entry is not None and not is_inside_task:
         title += f" on {probe.entry.name}"
     destination = probe.journey.packet.address
-    if subject.topic is Topic.OUTBOUND and probe.journey.hold is None:
-        ending = replace(ending, text=f"{ending.text}, in a test towards {destination}")
+    if subject.topic is Topic.OUTBOUND:
+        towards = "an outside address" if probe.journey.hold else destination
+        ending = replace(ending, text=f"{ending.text}, in a test towards {towards}")
     result = judge_ending(subject, title, ending, probe.tasks.get(ending.hop))
     if _is_reply_lost_between_hosts(probe, outcome, ending):
         return replace(result, status=Status.WARNING, fix=_BETWEEN_NODES)

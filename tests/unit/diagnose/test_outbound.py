@@ -1,0 +1,124 @@
+"""The doctor's tests of the way out of a task."""
+
+from dataclasses import replace
+
+import pytest
+
+from swarm.reports.facts import SurveyFacts, TaskFacts, WayOut
+from swarm.reports.packets import (
+    NOWHERE,
+    GatewayState,
+    Hook,
+    ReplyFacts,
+    RoutingFault,
+    Sighting,
+    UplinkFacts,
+)
+from swarmctl.diagnose.check import Status
+from swarmctl.diagnose.paths.packets import Outcome, Seen
+from swarmctl.diagnose.probes import outbound
+from swarmctl.diagnose.probes.model import (
+    Probe,
+    Result,
+    SurveyedNode,
+    SurveyedTask,
+)
+from swarmctl.diagnose.probes.plan_outbound import plan_way_out
+
+WORKS = UplinkFacts(
+    gateway="192.0.2.254",
+    gateway_state=GatewayState.ANSWERS,
+    routes_replies=True,
+    admits_replies=True,
+)
+
+
+def task(address="192.0.2.1", **changes):
+    node = SurveyedNode(id="n1", name="w1", address=address, facts=SurveyFacts())
+    facts = TaskFacts(
+        id="t",
+        name="web.1",
+        service="web",
+        container_id="t",
+        way_out=WayOut.OPEN,
+        outside_address="192.0.2.2",
+        leaves_through_host=True,
+    )
+    return SurveyedTask(node, replace(facts, **changes))
+
+
+def judge(tested, sighting):
+    *_, probe = plan_way_out(tested)
+    there = [Seen(tested.node.host, sighting)]
+    outcome = Outcome(journey=probe.journey, answer=ReplyFacts(), there=there)
+    return outbound.judge_host(probe, outcome)
+
+
+def held(uplink=WORKS, **changes):
+    uplink = uplink and replace(uplink, **changes)
+    return Sighting(station=Hook.LEFT, leaving_on="eth0", is_translated=True, uplink=uplink)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, ["192.0.2.2", NOWHERE]),
+        ({"outside_address": NOWHERE}, [NOWHERE]),
+        ({"outside_address": "", "way_out": WayOut.HOST_HAS_NONE}, [NOWHERE]),
+        ({"leaves_through_host": False}, ["192.0.2.2", Status.UNKNOWN]),
+        ({"way_out": WayOut.OWN_ROUTE}, []),
+        ({"way_out": WayOut.RESTRICTED}, []),
+    ],
+)
+def test_a_packet_goes_to_the_outside_only_if_its_host_can_hold_it(changes, expected):
+    tested = task(**changes)
+    planned = list(plan_way_out(tested))
+    found = [it.journey.packet.address if isinstance(it, Probe) else it.status for it in planned]
+    assert found == expected
+    if NOWHERE in expected:
+        journey = planned[-1].journey
+        assert journey.watched == (journey.hold,) == (tested.node.host,)
+        assert journey.is_held_locally
+
+
+NO_ROUTE = Sighting(station=Hook.ROUTING, routing_fault=RoutingFault.NO_ROUTE)
+
+
+@pytest.mark.parametrize(
+    ("sighting", "status", "words"),
+    [
+        (held(), Status.OK, ""),
+        (held(None), Status.UNKNOWN, "an earlier release"),
+        (held(error="no nft"), Status.UNKNOWN, "no nft"),
+        (held(gateway_state="silent"), Status.FAILED, "192.0.2.254 of w1 does not answer"),
+        (held(gateway_state="misaddressed"), Status.WARNING, "static neighbour entry"),
+        (held(gateway_state=""), Status.UNKNOWN, "ARP cannot test the route through eth0"),
+        (held(admits_replies=False, drops_replies=True, reply_rule="R"), Status.WARNING, "R drops"),
+        (held(admits_replies=False, reply_rule="R"), Status.UNKNOWN, "effect of R"),
+        (held(routes_replies=False), Status.WARNING, "does not route the replies"),
+        (NO_ROUTE, Status.WARNING, "w1 has no route to outside addresses"),
+        (Sighting(station=Hook.DELIVERED), Status.UNKNOWN, "a program on w1 takes"),
+    ],
+)
+def test_what_the_host_shows(sighting, status, words):
+    result = judge(task(), sighting)
+    assert result.status is status
+    assert words in result.text
+
+
+def test_other_endings_are_left_to_the_general_verdicts():
+    assert judge(task(), replace(held(), is_translated=False)) is None
+    assert judge(task(), Sighting(station=Hook.FORWARD, drop="a rule")) is None
+
+
+def test_a_host_with_an_ipv6_address_needs_no_ipv4_route():
+    assert judge(task("2001:db8::1"), NO_ROUTE).status is Status.UNKNOWN
+
+
+@pytest.mark.parametrize("status", [Status.FAILED, Status.WARNING, Status.UNKNOWN])
+def test_an_answer_from_another_node_does_not_suffice(status):
+    to_node, to_outside = plan_way_out(task())
+    worse = Result(subject=to_outside.subject, status=status)
+    assert list(outbound.merge([Result(subject=to_node.subject, status=Status.OK), worse])) == [
+        worse
+    ]
