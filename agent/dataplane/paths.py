@@ -15,6 +15,7 @@ import structlog
 from agent.dataplane import names
 from agent.dataplane.drivers import drops, host_ipsec
 from agent.dataplane.drivers.trace_table import TraceTable
+from agent.dataplane.kernel.packet_loss import Loss
 from agent.dataplane.kernel.path_probe import PathResult
 from agent.dataplane.liveness import Liveness
 from agent.dataplane.model import DataplaneSettings
@@ -40,6 +41,8 @@ second. A path that has just failed or changed is probed ten times as often.
 """
 SILENT_AFTER: Final = 2
 """Number of consecutive measurements that must lose encrypted probes before that is reported."""
+MAX_COUNTED_PATHS: Final = 50
+"""Maximum number of paths in an examination that also counts their lost probes."""
 ANSWER_TIME: Final = 1.0
 """Seconds to wait for an answer when checking whether a host is still running."""
 ANSWER_STEPS: Final = 4
@@ -161,8 +164,6 @@ class Paths:
             self._examinations -= 1
 
     async def _measure(self, vteps: Collection[IPAddress]) -> dict[IPAddress, PathResult | None]:
-        if not await self._probers.open(vteps):
-            raise PreconditionError(f"no interface has the tunnel address {self._settings.source}")
         encrypted = await self._worker.call(_encrypted_paths, self._settings)
         results = await asyncio.gather(
             *(self._measure_path(vtep, encrypted.get(vtep, _PLAIN)) for vtep in vteps)
@@ -176,29 +177,38 @@ class Paths:
             self._liveness.check([vtep])  # This finds faults on paths that carry no traffic.
         return result
 
-    async def _measure_with_trace(
+    async def _measure_and_explain(
         self, vteps: Collection[IPAddress]
     ) -> tuple[dict[IPAddress, PathResult | None], drops.Trace]:
-        """Probe paths while the kernel reports which firewall rules drop the packets."""
-        rules = drops.rules(self._settings.port, vteps)
+        """Probe paths, and repeat the failed probes while the kernel reports their drops."""
+        results = await self._measure(vteps)
+        failing = [vtep for vtep, result in results.items() if not result or result.encrypted_loss]
+        if not failing:
+            return results, drops.Trace()
+        rules = drops.rules(self._settings.port, failing)
         table = TraceTable(f"{names.WATCH_TABLE}-tunnels", rules, {})
         async with self._tracing:
             try:
                 await self._worker.run_in(HOST, lambda _: table.open())
-                results = await self._measure(vteps)
-                return results, await self._worker.call(lambda _: drops.read(table, vteps))
+                results |= await self._measure(failing)
+                return results, await self._worker.call(lambda _: drops.read(table, failing))
             finally:
                 # Tracing must stop even if this task is cancelled a second time.
                 await asyncio.shield(self._worker.call(lambda _: table.close()))
 
+    async def _count_losses(self, vteps: Collection[IPAddress]) -> dict[IPAddress, Loss]:
+        if len(vteps) > MAX_COUNTED_PATHS:
+            return dict.fromkeys(vteps, Loss())
+        losses = await asyncio.gather(*map(self._probers.count_loss, vteps))
+        return dict(zip(vteps, losses, strict=True))
+
     async def _examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
         start = time.monotonic()
-        results = await self._measure(vteps)
-        trace = drops.Trace()
-        failing = [vtep for vtep, result in results.items() if not result or result.encrypted_loss]
-        if failing:
-            repeated, trace = await self._measure_with_trace(failing)
-            results |= repeated
+        if not await self._probers.open(vteps):
+            raise PreconditionError(f"no interface has the tunnel address {self._settings.source}")
+        (results, trace), losses = await asyncio.gather(
+            self._measure_and_explain(vteps), self._count_losses(vteps)
+        )
         device_mtu = await self._worker.call(lambda node: node.underlay.device_mtu())
         encrypted = await self._worker.call(_encrypted_paths, self._settings)
         plain_failures = self._liveness.unreachable(encrypted=False)
@@ -211,6 +221,8 @@ class Paths:
                 vtep=str(vtep),
                 device_mtu=device_mtu,
                 heard=heard,
+                counted=losses[vtep].counted,
+                lost=losses[vtep].lost,
                 avoided=vtep in plain_failures,
                 encrypted_avoided=vtep in encrypted_failures,
                 encryption=path.format,

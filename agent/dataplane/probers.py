@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Collection
 
+from agent.dataplane.kernel.packet_loss import Loss, count_loss
 from agent.dataplane.kernel.path_probe import PathProber, PathResult
 from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_VNI
 from agent.dataplane.worker import Worker
@@ -80,6 +81,10 @@ class Probers:
         else:
             self._on_current_vni.discard(peer)
         return result
+
+    async def count_loss(self, peer: IPAddress) -> Loss:
+        prober = self._probers.get(PROBE_VNI)
+        return await count_loss(lambda: prober.send(peer)) if prober else Loss()
 
     async def _answering_vni(self, peer: IPAddress) -> int:
         """Return the VNI on which ``peer`` answers first, or 0 if it does not answer."""

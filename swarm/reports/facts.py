@@ -320,6 +320,8 @@ class ProbeFacts:
     port: int = 0
     rejected_senders: tuple[str, ...] = ()
     private_address: str = ""
+    counted: int = 0
+    lost: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,7 +17,6 @@ from swarm.errors import NotFoundError, SwarmError
 from swarm.model import NodeState
 from swarm.net.sockets import split_target
 from swarm.reports.facts import (
-    ConnectQuestion,
     Facts,
     ForeignQuestion,
     HostChecksQuestion,
@@ -49,8 +48,10 @@ from swarmctl.diagnose.health.compat_problems import (
     local_status_problem,
     split_status,
 )
+from swarmctl.diagnose.health.connection_tests import ConnectionTests
 from swarmctl.diagnose.health.hidden_addresses import judge_hidden_addresses
 from swarmctl.diagnose.health.images import check_images
+from swarmctl.diagnose.health.lossy_paths import judge_paths_of
 from swarmctl.diagnose.health.members import judge_engine, judge_problem, judge_stalls
 from swarmctl.diagnose.health.other_hosts import judge_other_hosts
 from swarmctl.diagnose.health.proxies import check_traefik
@@ -64,7 +65,7 @@ from swarmctl.diagnose.local.host import (
     judge_absent_daemon,
     judge_denial,
 )
-from swarmctl.diagnose.nodes import Answer, Nodes
+from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.paths.foreign import judge_networks
 from swarmctl.diagnose.paths.foreign_paths import ask_foreign
 from swarmctl.diagnose.probes.rounds import check_services
@@ -151,6 +152,7 @@ def examine_service(
             fix = f"see 'swarm service ps --no-trunc {name}'"
             yield failed("tasks", f"no task of {name} is running", fix, "not-running")
             return
+    yield from judge_paths_of(facts, service.spec.annotations.name if service else reference)
     progress("Testing the service")
     yield from check_services(nodes, facts, service.spec.annotations.name if service else reference)
 
@@ -322,10 +324,7 @@ def _test_paths(
     targets_by_source = {nodes.local: targets(others)}
     for node_id in others:
         targets_by_source[node_id] = targets({nodes.local: here})
-    connects = []
-    for source, wanted in targets_by_source.items():
-        question = ConnectQuestion(targets=tuple(target for _, target in wanted))
-        connects.append((wanted, nodes.ask(Question(connect=question), source)))
+    connects = ConnectionTests(nodes, targets_by_source)
     vteps = {facts.data_path_addr: nodes.name(node_id) for node_id, facts in answers.items()}
     away = ProbeQuestion(vteps=tuple(facts.data_path_addr for facts in others.values()))
     between = answers.values() if len(answers) <= MAX_ALL_TUNNELS else (here,)
@@ -334,24 +333,12 @@ def _test_paths(
         nodes.ask(Question(probe=away), nodes.local),
         nodes.ask(Question(probe=back), *others),
     ]
-    connections: list[Connection] = []
-    for wanted, call in connects:
-        connections += _read_connections(nodes, wanted, call)
+    connections = connects.results()
     probes = {}
     for answer in chain.from_iterable(tunnels):
         for probe in answer.facts.probes:
             probes[answer.node, vteps.get(probe.vtep, probe.vtep)] = probe
     return connections, probes
-
-
-def _read_connections(
-    nodes: Nodes, targets: list[tuple[str, Target]], answers: Iterable[Answer]
-) -> Iterator[Connection]:
-    for answer in answers:
-        for (node_id, target), result in zip(targets, answer.facts.connections, strict=False):
-            yield Connection(
-                source=answer.node, target=nodes.name(node_id), port=target.port, error=result.error
-            )
 
 
 def _known_by_gossip(client: Client) -> dict[str, NodeFacts]:

@@ -294,6 +294,19 @@ def test_a_firewall_between_the_nodes_leaves_a_test_out(site):
     assert_lines(report.untested, "*8080/tcp of web, port 8081/tcp of web from outside*firewall*")
 
 
+@pytest.mark.parametrize(
+    "match", ["ip saddr 192.0.2.2 udp dport 4789", pytest.param("ip version 4", marks=release)]
+)
+def test_heavy_loss_is_reported_with_the_service(site, match):
+    chain = f"chain c {{ type filter hook forward priority 0; {match} numgen inc mod 5 0 drop; }}"
+    in_switch(site.lab, f"table bridge mine {{ {chain}; }}")
+    try:
+        lines = site.doctor("web").lines("failed", names=["loss"])
+    finally:
+        in_switch(site.lab, "delete table bridge mine")
+    assert_lines(lines, "failed loss packet-loss: heavy packet loss between m1 and w1*affects web*")
+
+
 def test_trace_says_where_the_packets_end(site):
     with site.changed("web", *firewall("input", "tcp dport 80 drop")):
         found = trace(site.cluster, "client", "web", "-p", "80")

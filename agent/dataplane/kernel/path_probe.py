@@ -38,6 +38,7 @@ from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_VNI
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import RouteSocket, loopback_up
 from swarm.linux.netns import in_new_netns
+from swarm.linux.userns import set_buffer
 from swarm.util.ip import IPAddress
 
 PROBE_VNIS: Final = frozenset({PROBE_VNI, OLD_PROBE_VNI})
@@ -63,6 +64,8 @@ MANY_ATTEMPTS: Final = 5
 MAX_ROUNDS: Final = 2 * MANY_ATTEMPTS
 """Number of attempts after which a path is considered too lossy to measure."""
 
+_BUFFER: Final = 4 << 20
+"""Bytes that a probe socket may queue. All nodes count their lost probes at the same time."""
 _HEADERS: Final = {4: 28, 6: 48}
 _SO_NO_CHECK: Final = 11
 _UDP_NO_CHECK6_TX: Final = 101
@@ -126,6 +129,8 @@ class ProbeDevice:
         plain.bind((str(vtep), 0))
         for sock in (echo, plain):
             _disable_checksum(sock, vtep.version)
+            set_buffer(sock, socket.SO_RCVBUF, _BUFFER)
+            set_buffer(sock, socket.SO_SNDBUF, _BUFFER)
         return cls(settings, vni, vtep.version, device.mtu, netlink, index, echo, offloaded, plain)
 
     def follow_underlay(self, underlay_mtu: int) -> None:
@@ -259,7 +264,7 @@ class PathProber:
 
     def __init__(self, device: ProbeDevice) -> None:
         self._device = device
-        self._answers: dict[bytes, asyncio.Future[None]] = {}
+        self._answers: dict[bytes, asyncio.Future[bool]] = {}
         self.heard: dict[IPAddress, float] = {}
         self._sound: dict[IPAddress, float] = {}  # The timeout of each healthy path.
         self._closed = False
@@ -278,7 +283,7 @@ class PathProber:
         self._closed = True
         for answer in self._answers.values():
             if not answer.done():
-                answer.set_exception(ConnectionAbortedError())
+                answer.set_result(False)
         loop = asyncio.get_running_loop()
         for sock in (self._device.echo, self._device.offloaded, self._device.plain):
             loop.remove_reader(sock)
@@ -299,7 +304,7 @@ class PathProber:
         except OSError:
             return
         if answer is not None and not answer.done():
-            answer.set_result(None)
+            answer.set_result(True)
 
     async def reaches(self, peer: IPAddress) -> bool:
         """Return whether ``peer`` answers a small, unencrypted probe."""
@@ -417,24 +422,26 @@ class PathProber:
         kind: _Kind = "plain",
     ) -> bool:
         """Return whether any of ``attempts`` probes is answered, waiting ``seconds`` for each."""
-        padding = bytes(size - _HEADERS[self._device.version] - NONCE_SIZE)
         for _ in range(attempts):
-            if self._closed:
-                return False
-            nonce = os.urandom(NONCE_SIZE)
-            answer = self._answers[nonce] = asyncio.get_running_loop().create_future()
-            try:
-                self._device.send(nonce + padding, peer, kind)
+            with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await answer
-            except TimeoutError:
-                continue
-            except ConnectionAbortedError:
-                return False
-            except OSError:
-                await asyncio.sleep(seconds)  # Treat an unsendable probe as lost.
-            else:
-                return True
-            finally:
-                del self._answers[nonce]
+                    return await self.send(peer, size, kind)
         return False
+
+    def send(
+        self, peer: IPAddress, size: int = SMALL_SIZE, kind: _Kind = "plain"
+    ) -> asyncio.Future[bool]:
+        """Send one probe. The result is true once it is answered, or false if the prober closes.
+
+        The caller must cancel the future if it stays pending.
+        """
+        answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        if self._closed:
+            answer.set_result(False)
+            return answer
+        nonce = os.urandom(NONCE_SIZE)
+        self._answers[nonce] = answer
+        answer.add_done_callback(lambda _: self._answers.pop(nonce))
+        with contextlib.suppress(OSError):  # A probe that cannot be sent is lost.
+            self._device.send(nonce.ljust(size - _HEADERS[peer.version], b"\0"), peer, kind)
+        return answer

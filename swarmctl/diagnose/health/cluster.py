@@ -29,12 +29,14 @@ from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.health.compat_checks import judge_confinement
 from swarmctl.diagnose.health.compat_problems import fast_path_problem, host_problems
 from swarmctl.diagnose.health.hidden_addresses import judge_hidden_addresses
+from swarmctl.diagnose.health.lossy_paths import judge_lossy_paths
 from swarmctl.diagnose.health.members import judge_managers, judge_nodes, judge_stalls
 from swarmctl.diagnose.health.policy_findings import judge_specs
 from swarmctl.diagnose.health.services import all_is_well, judge_services
 from swarmctl.diagnose.health.subnets import judge_subnets
 from swarmctl.diagnose.paths.avoidance import judge_avoidance
 from swarmctl.diagnose.paths.encryption import judge_encrypted_paths
+from swarmctl.diagnose.paths.loss import judge_uncounted
 from swarmctl.diagnose.paths.packets import UNKNOWN
 from swarmctl.diagnose.paths.path import judge_drops, judge_probe, judge_silence
 
@@ -90,6 +92,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     ):
         if facts.answers or facts.errors:
             yield from list(problems) or [_summary(facts, name, text)]
+    yield from judge_uncounted(facts.probes)
     yield from judge_encrypted_paths(facts.probes)
     yield from judge_avoidance(facts.probes)
     yield from _judge_fast_path(facts)
@@ -321,6 +324,7 @@ def _judge_connections(facts: ClusterFacts) -> Iterator[Check]:
 
 
 def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
+    yield from judge_lossy_paths(facts)
     drops = {pair: probe.drops for pair, probe in facts.probes.items() if not probe.answered}
     examples = {}  # One for each node and kind of fault.
     for (source, target), probe in facts.probes.items():

@@ -15,6 +15,7 @@ from swarmctl.diagnose.check import Check, Status, data_path_port, failed, passe
 from swarmctl.diagnose.paths.avoidance import judge_avoidance
 from swarmctl.diagnose.paths.encryption import judge_encrypted_path
 from swarmctl.diagnose.paths.listeners import find_refusal, is_behind, listed_ports
+from swarmctl.diagnose.paths.loss import judge_loss
 from swarmctl.diagnose.paths.names import Located, Names
 from swarmctl.diagnose.paths.packets import OWN_TABLES, UNKNOWN
 from swarmctl.diagnose.paths.policy import judge_policy
@@ -231,6 +232,7 @@ def judge_tunnel(path: Path) -> Iterator[Check]:
         yield judge_silence(source, target, there, back)
         return
     problems = [*judge_probe(source, target, there), *judge_probe(target, source, back)]
+    problems += judge_loss({(source, target): there, (target, source): back})
     size = min(there.mtu, back.mtu)
     yield from problems or [
         passed("underlay", f"packets of up to {size} bytes pass between {source} and {target}")
@@ -251,7 +253,7 @@ def _judge_encrypted_tunnel(path: Path) -> Iterator[Check]:
 def _judge_from_one_side(path: Path, node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
     """Evaluate a tunnel from the probes of ``node`` alone, because ``peer`` has no results."""
     if probe.answered:
-        yield from [*judge_probe(node, peer, probe)] or [
+        yield from [*judge_probe(node, peer, probe), *judge_loss({(node, peer): probe})] or [
             passed("underlay", f"{peer} answers packets of up to {probe.mtu} bytes from {node}")
         ]
     elif probe.drops:

@@ -50,7 +50,7 @@ def answer(number: int, **more: Any) -> NodeFacts:
     return NodeFacts(**values)
 
 
-OPEN = ProbeFacts(answered=True, mtu=1500, device_mtu=1500, checksum_offload=True)
+OPEN = ProbeFacts(answered=True, mtu=1500, device_mtu=1500, checksum_offload=True, counted=48)
 HEALTHY = ClusterFacts(
     nodes={"m1": node(manager=Reachability.REACHABLE), "w1": node()},
     answers={"m1": answer(1), "w1": answer(2)},
