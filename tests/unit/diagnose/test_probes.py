@@ -209,6 +209,8 @@ DROPPED = {"station": Hook.FORWARD, "drop": "a rule", "drop_table": "mine"}
     [
         ([(0, LEFT)], [], Status.UNKNOWN, "admits only the swarm's own ports"),
         ([(0, DROPPED)], [], Status.UNKNOWN, "admits only the swarm's own ports"),
+        ([(0, {"station": Hook.ROUTING})], [], Status.FAILED, "does not route them"),
+        ([(3, DELIVERED)], [(3, LEFT), (0, DROPPED)], Status.WARNING, "replies end on w2"),
         ([(1, DROPPED)], [], Status.WARNING, "end on w1, where a rule drops"),
         ([(1, DROPPED | {"drop_table": "overswarm-clients"})], [], Status.UNKNOWN, "allowlist"),
         ([(1, DROPPED | {"drop_table": "overswarm-forward"})], [], Status.FAILED, "a rule drops"),
@@ -245,6 +247,14 @@ def test_the_last_sighting_decides(there, back, status, words):
 def test_a_remedy_for_routing_needs_evidence(fault, fix):
     result = verdict(entrance_probe(), [(1, {"station": Hook.ROUTING, "routing_fault": fault})])
     assert fix in result.fix
+
+
+def test_nothing_between_the_nodes_excuses_a_nodes_own_packet():
+    _, probe = plan_published.plan_entrance(
+        plan_published.Entrance(NODES[0], PORT, [task()]), NODES[:1]
+    )
+    assert verdict(probe, [(0, LEFT)]).status is Status.FAILED
+    assert verdict(probe, [(2, DELIVERED)], [(2, LEFT), (0, LEFT)]).status is Status.FAILED
 
 
 def test_an_answer_counts_only_if_it_has_come_through_the_mesh():
