@@ -15,11 +15,23 @@ from swarm.reports.facts import (
     SurveyFacts,
     TaskEndpointFacts,
     TaskFacts,
+    WayOut,
 )
-from swarm.reports.packets import Hook, Namespace, Reply, ReplyFacts, Sighting, WatchFacts
+from swarm.reports.packets import (
+    NOWHERE,
+    GatewayState,
+    Hook,
+    Namespace,
+    Reply,
+    ReplyFacts,
+    Sighting,
+    UplinkFacts,
+    WatchFacts,
+)
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.nodes import Answer
+from swarmctl.diagnose.paths import follow
 from swarmctl.diagnose.probes import rounds
 from swarmctl.diagnose.probes.report import report
 
@@ -63,6 +75,7 @@ class World:
     missed: frozenset = frozenset()
     without_gossip: frozenset = frozenset()
     refusing: frozenset = frozenset()
+    gateway: str = GatewayState.ANSWERS
     dropping_table: str = "overswarm"
 
 
@@ -75,6 +88,7 @@ class ScriptedNodes:
     def __init__(self, worlds):
         self._worlds = worlds
         self._lost = {}
+        self._held = {}
         self.packets = []  # by round
 
     def name(self, node_id):
@@ -114,10 +128,11 @@ class ScriptedNodes:
         self.packets[-1] += question.packets
         lost = [it for it in question.packets if (it.container_id, it.address) in world.lost]
         self._lost[node] = lost
+        self._held[node] = [it for it in question.packets if it.is_held and it not in lost]
         replies = (Reply.NONE if it in lost else Reply.ACCEPTED for it in question.packets)
         return Facts(replies=tuple(ReplyFacts(reply=reply) for reply in replies))
 
-    def _watch(self, world, node, __):
+    def _watch(self, world, node, _):
         sightings = (
             Sighting(
                 token=packet.token,
@@ -128,7 +143,14 @@ class ScriptedNodes:
             )
             for packet in self._lost.get(node, ())
         )
-        return Facts(watch=WatchFacts(sightings=tuple(sightings)))
+        uplink = UplinkFacts(gateway_state=world.gateway, routes_replies=True, admits_replies=True)
+        held = (
+            Sighting(
+                token=it.token, station=Hook.LEFT, is_held=True, is_translated=True, uplink=uplink
+            )
+            for it in self._held.get(node, ())
+        )
+        return Facts(watch=WatchFacts(sightings=(*sightings, *held)))
 
 
 class Run:
@@ -164,6 +186,7 @@ class Run:
 @pytest.fixture(autouse=True)
 def _without_waits_and_traces(monkeypatch):
     monkeypatch.setattr(rounds, "PAUSE", 0)
+    monkeypatch.setattr(follow, "PAUSES", ())
     monkeypatch.setattr(rounds, "find_cause", lambda *_: None)
 
 
@@ -353,3 +376,24 @@ def test_a_replica_that_lacks_a_port_is_named_unless_it_opens_that_meanwhile():
 
     assert Run(world(80)).problems == ["other replicas listen on port 81/tcp, but not web.2 on n2"]
     assert not Run(world(80), world(80, 81)).problems
+
+
+WAY_OUT = {"way_out": WayOut.OPEN, "outside_address": "192.0.2.2", "leaves_through_host": True}
+OUTBOUND = World(tasks={"n1": [replica(1, **WAY_OUT)]})
+DEAD_GATEWAY = replace(OUTBOUND, gateway=GatewayState.SILENT)
+WITHOUT_ARP = replace(OUTBOUND, gateway=GatewayState.UNKNOWN)
+
+
+@pytest.mark.parametrize(
+    ("worlds", "status"),
+    [
+        ([OUTBOUND], Status.OK),
+        ([WITHOUT_ARP], Status.UNKNOWN),
+        ([DEAD_GATEWAY], Status.FAILED),
+        ([DEAD_GATEWAY, OUTBOUND], Status.OK),
+        ([DEAD_GATEWAY, WITHOUT_ARP], Status.FAILED),
+        ([replace(WITHOUT_ARP, lost={("t1", NOWHERE)}), WITHOUT_ARP], Status.UNKNOWN),
+    ],
+)
+def test_the_way_out_passes_only_with_its_gateway(worlds, status):
+    assert [check.status for check in Run(*worlds).checks if check.name == "outbound"] == [status]
