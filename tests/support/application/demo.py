@@ -92,7 +92,7 @@ class StackDemo(Demo):
         self.say(f"the slowest request took {slowest:.1f} s; 'swarm doctor' reported:")
         findings = [line for line in doctor.splitlines() if "VXLAN p" in line or "avoided" in line]
         self.check(bool(findings), "a report of the blocked tunnel", doctor)
-        self.print_output("\n".join(findings))
+        self.print_output("\n".join(dict.fromkeys(findings)))  # The summary repeats failures.
         self.client.await_service()
 
     def lose_node(self) -> None:
