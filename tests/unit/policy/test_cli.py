@@ -71,3 +71,8 @@ def test_a_trace_names_the_outbound_rule():
 
     assert check(443).text == "allowed by this outbound rule of api: 443 to any"
     assert check(80).fix == "swarm service update --outbound-add '80 to 192.0.2.1' api"
+
+
+def test_a_task_that_is_traced_to_itself_gets_a_warning_if_no_rule_admits_its_service():
+    assert verdict(2, 2, 5432).status == "warning"
+    assert verdict(3, 3, 5432).status == "ok"  # a standalone container
