@@ -13,6 +13,7 @@ import os
 import random
 import signal
 import sys
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -144,7 +145,7 @@ async def serve(
     replacing = options.replace_docker_socket and not _has_only_podman(options, redirect)
     engine = redirect.engine if replacing else options.engine
     keeper = parts.keeper(run_dir)
-    dns = parts.dns(NameTable(), rng=random.SystemRandom(), keeper=keeper)
+    dns = parts.dns(NameTable(clock=time.monotonic), rng=random.SystemRandom(), keeper=keeper)
     runtime = parts.runtime(run_dir, shared=tuple(map(str, options.share)))
     settings = replace(options, state_dir=state_dir, run_dir=run_dir, engine=engine)
     esp_socket = KeptSocket(keeper, ESP, run_dir)

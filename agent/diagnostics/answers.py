@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import platform
 import time
@@ -28,6 +29,7 @@ from agent.diagnostics.stalls import find_stalls
 from agent.diagnostics.stats import answer_stats
 from agent.diagnostics.survey import survey
 from agent.diagnostics.tls_port import tls_problems
+from agent.diagnostics.traffic import TrafficAnswers
 from agent.dns.names import fold
 from agent.engines.gateways import OVERFLOW
 from agent.flows import FlowRecorder
@@ -92,6 +94,7 @@ class Answers:
         self._disks = DiskUsage()
         self._container_files = DiskQueue()
         self._packets = PacketAnswers()
+        self._traffic = TrafficAnswers()
 
     def stop_watches(self) -> None:
         """Begin to remove the tables that follow the doctor's test packets."""
@@ -164,6 +167,11 @@ class Answers:
             return Facts(
                 watch=await self._packets.watch(member.networks(), run_dir, question.watch)
             )
+        if question.traffic is not None:
+            traffic = await self._traffic.answer(
+                member.networks(), self._flows(), member.engine, question.traffic
+            )
+            return Facts(traffic=traffic)
         if question.host_checks is not None:
             port = member.running.data_path_port if member.running else VXLAN_PORT
             return Facts(host_checks=await check_host(port))
@@ -273,11 +281,15 @@ class Answers:
 
     async def _connect(self, question: ConnectQuestion) -> tuple[ConnectionFacts, ...]:
         place = Place()
+        testing: contextlib.AbstractAsyncContextManager[None] = contextlib.nullcontext()
         if question.endpoint_id:
             attachment = self._attachment(question.endpoint_id)
             place = Place(netns=attachment.netns, interface=attachment.interface)
+            flows = self._member.running.flows if self._member.running else None
+            testing = self._traffic.testing(self._member.networks(), flows, attachment.container_id)
         targets = _limited(question.targets)
-        return tuple(await asyncio.gather(*(connect(place, target) for target in targets)))
+        async with testing:
+            return tuple(await asyncio.gather(*(connect(place, target) for target in targets)))
 
     # -- the node ----------------------------------------------------------------------------
 

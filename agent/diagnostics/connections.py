@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from agent.diagnostics import packet_sender
+from agent.dns.failures import TEST_QUERY_ID
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from agent.linux.rtnetlink import RouteSocket
 from swarm.errors import InvalidArgumentError, NotFoundError, SwarmError, WireError
@@ -139,7 +140,7 @@ async def _query(place: Place, name: str, kind: str, rdclass: str = "IN") -> lis
     import dns.rdatatype
 
     try:
-        query = dns.message.make_query(name, kind, rdclass)
+        query = dns.message.make_query(name, kind, rdclass, id=TEST_QUERY_ID)
     except dns.exception.DNSException as error:
         raise InvalidArgumentError(f"{name[:255]!r} is not a name: {error}") from error
     loop = asyncio.get_running_loop()

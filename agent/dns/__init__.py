@@ -12,6 +12,7 @@
 - :mod:`agent.dns.bypass` describes which queries can skip the DNS server of the engine.
 - :mod:`agent.dns.relay` adapts the messages that are forwarded.
 - :mod:`agent.dns.quota` limits the number of concurrent forwarded queries.
+- :mod:`agent.dns.failures` and :mod:`agent.dns.departures` keep evidence for the doctor.
 - :mod:`agent.dns.resolvconf` reads the host's name servers.
 
 See ``docs/networking/dns.md`` for the behaviour that users see.

@@ -180,6 +180,11 @@ class Forwarder:
         misses, last = self._misses.get(upstream, (0, 0.0))
         return misses >= MAX_MISSES and self._clock() < last + PENALTY
 
+    def last_miss(self, upstream: Upstream) -> float | None:
+        """Return when a server that is down has last missed a query, or None if it is not down."""
+        misses, last = self._misses.get(upstream, (0, 0.0))
+        return last if misses >= MAX_MISSES else None
+
     def _note_miss(self, upstream: Upstream) -> None:
         misses, _ = self._misses.pop(upstream, (0, 0.0))
         self._misses[upstream] = misses + 1, self._clock()

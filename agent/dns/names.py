@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 
+from agent.dns.departures import Departure, Departures
 from swarm.util.ip import IPAddress
 
 Family = Literal["A", "AAAA"]
@@ -277,15 +278,22 @@ def _first(name: str, *indexes: _Names) -> Collection[tuple[str, IPAddress]]:
 class NameTable:
     """The DNS names of all containers and services on this node's networks.
 
+    ``clock`` gives the times of departures, in monotonic seconds. By default they are all 0.
+
     Attributes:
         version: increases with every change.
+        former_names, former_addresses: those of the records that were removed. The names of tasks
+            are left out.
     """
 
-    def __init__(self, *, ttl: int = DEFAULT_TTL) -> None:
+    def __init__(self, *, ttl: int = DEFAULT_TTL, clock: Callable[[], float] = float) -> None:
+        self._clock = clock
         self._networks: dict[str, _Network] = {}
         self._served = self._networks
         self.ttl: Final = ttl
         self.version = 0
+        self.former_names: Departures[str] = Departures()
+        self.former_addresses: Departures[IPAddress] = Departures()
 
     @contextmanager
     def rebuilding(self) -> Iterator[None]:
@@ -324,9 +332,27 @@ class NameTable:
 
     def remove(self, network_id: str, endpoint_id: str) -> None:
         """Remove an endpoint's record, if there is one."""
-        if network_id in self._networks:
-            self._networks[network_id].put(endpoint_id, None)
-            self.version += 1
+        network = self._networks.get(network_id)
+        if network is None:
+            return
+        if record := network.records.get(endpoint_id):
+            names = (record.name, *record.task_aliases)
+            if record.service_id:
+                names = (record.service_name, *record.aliases)
+            departure = Departure(names[0], self._clock())
+            addresses = record.addresses + record.virtual_ips
+            self.former_names.note(network_id, map(fold, names), departure)
+            self.former_addresses.note(network_id, addresses, departure)
+        network.put(endpoint_id, None)
+        self.version += 1
+
+    def former_owner(self, networks: Sequence[str], name: str) -> str:
+        """Return the service or container that had a name and has left, or "" if none is known."""
+        for network, label in self._candidates(networks, name.removeprefix(TASKS_PREFIX)):
+            departure = self.former_names.get(network.id, label)
+            if departure is not None and label not in network.known:
+                return departure.owner
+        return ""
 
     def lookup(
         self, networks: Sequence[str], name: str, family: Family, links: Links = NO_LINKS
@@ -378,6 +404,13 @@ class NameTable:
             if name in network.known or (network.id, name) in links or network.find(name):
                 break
         return True
+
+    def is_on(self, networks: Sequence[str], name: str) -> bool:
+        """Return whether a name exists on some networks, or has the form ``NAME.NETWORK``."""
+        return any(
+            label != name or network.find(name)
+            for network, label in self._candidates(networks, name)
+        )
 
     def names_a_service(self, networks: Sequence[str], name: str) -> bool:
         """Return whether a name is ``[tasks.]SERVICE[.SLOT].NETWORK`` for an existing service.

@@ -11,10 +11,11 @@ nothing, so none can see or poison the answers of another.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
+import dns.rcode
 import dns.rdatatype
 
 from agent.dns.messages import HEADER_SIZE, Query, RecordSpan, positive_records_untrusted
@@ -32,6 +33,9 @@ ENGINE_TTL: Final = 600
 Its replies with this TTL are not cached, because containers come and go.
 """
 
+NO_SUCH_NAME: Final = -math.inf
+"""The value of :attr:`Prepared.expires` that marks a local NXDOMAIN reply."""
+
 # Estimated sizes, including Python's overhead.
 _ENTRY_BYTES = 400
 _RECORD_BYTES = 52
@@ -48,7 +52,8 @@ class Prepared(NamedTuple):
         records: the answers that are shuffled, of which the first ``fitting`` are sent.
         rest: the bytes that follow ``records``.
         aliases: the answers that precede ``records``.
-        expires: when a forwarded reply must no longer be used.
+        expires: when a forwarded reply must no longer be used. It is :data:`NO_SUCH_NAME` for our
+            own NXDOMAIN, which so leaves the path of successful lookups and can be counted.
     """
 
     name: str
@@ -110,6 +115,15 @@ class PreparedReplies:
             self._prepare(self._replies[key].query(data), received, tcp=tcp)
         return self._replies.get(key)
 
+    def resolved(self) -> Iterator[tuple[str, float]]:
+        """Yield the names for which another server has given records, and roughly when it did."""
+        for prepared in self._replies.values():
+            if prepared.is_cached and prepared.records:
+                yield prepared.name, prepared.expires
+        for key, received in self._received.items():
+            if not received.reply[3] & 0xF and any(received.reply[6:8]):
+                yield self._replies[key].name, received.time
+
     def put(
         self, query: Query, reply: bytes | None, records: Sequence[bytes] = (), *, tcp: bool
     ) -> None:
@@ -129,6 +143,7 @@ class PreparedReplies:
                 records=tuple(records),
                 fitting=fitting,
                 rest=reply[end:],
+                expires=NO_SUCH_NAME if reply[3] & 0xF == dns.rcode.NXDOMAIN else math.inf,
             )
         self._store(query, prepared, tcp=tcp)
 

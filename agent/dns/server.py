@@ -5,24 +5,27 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Final
 
 import dns.rcode
+import dns.rdatatype
 
 from agent.dns import messages, relay
 from agent.dns.answers import LocalAnswer, Precedence, answer, has_overlay_address, overrides
 from agent.dns.bypass import Bypass
+from agent.dns.failures import TEST_QUERY_ID, FailedNames
 from agent.dns.forwarder import Forwarder
 from agent.dns.messages import MAX_MESSAGE, Answer, Query
 from agent.dns.names import NO_LINKS, Links, NameTable, is_label
-from agent.dns.prepared import Prepared, PreparedReplies
+from agent.dns.prepared import MAX_CACHE_SECONDS, NO_SUCH_NAME, Prepared, PreparedReplies
 from agent.dns.quota import OverloadedError, Quota
 from agent.dns.transport import SocketPool, Upstream
 from swarm.errors import UnavailableError
+from swarm.reports.traffic import RECENT_SECONDS, NameServerOutage, UnknownName
 
 MAX_FORWARDED: Final = 1024
 """Maximum number of concurrent forwarded queries per container. Further queries wait."""
@@ -56,6 +59,9 @@ Docker tells them only once the container runs. Resolvers repeat a query after 2
 """
 MAX_HELD: Final = 256
 """Maximum number of queries that wait for a container's links. A further one ends the wait."""
+
+MIN_UNANSWERED: Final = 2
+"""Number of queries in a row without a usable reply that make an outage of the name servers."""
 
 Reply = Callable[[bytes], object]
 Admit = Callable[[Answer], Awaitable[bool]]
@@ -94,6 +100,7 @@ class Server:
         self._bypass_lookup: asyncio.Task[None] | None = None
         self._bypass: Bypass | None = None
         self._direct: tuple[Upstream, ...] = ()
+        self._upstreams = upstreams
         self.admit = admit
         self._clock = clock
         self._quota = Quota(MAX_FORWARDED)
@@ -110,6 +117,8 @@ class Server:
         self._tcp: asyncio.Server | None = None
         self._pool = SocketPool()
         self._closed = False
+        self._unknown = FailedNames()
+        self._unanswered = FailedNames()  # since the last usable reply of an upstream server
         self.configure(networks, upstreams, links)
 
     def configure(
@@ -117,6 +126,8 @@ class Server:
     ) -> None:
         self._networks = networks
         self._links = links
+        if upstreams != self._upstreams:
+            self._unanswered.clear()
         self._upstreams = upstreams
         self._engine = next((upstream for upstream in upstreams if upstream.is_engine), None)
         self._forwards_labels = any(upstream.netns for upstream in upstreams)
@@ -264,13 +275,14 @@ class Server:
         if prepared is None:
             return self._handle_new(data, reply, tcp=tcp)
         needs_admission = self.admit is not None and prepared.is_cached
-        if self._is_fresh(prepared) and not needs_admission:
+        if prepared.header and self._clock() < prepared.expires and not needs_admission:
             reply(prepared.reply(data, self._rng))
             return len(prepared.records) or 1
+        if prepared.expires is NO_SUCH_NAME:
+            reply(prepared.reply(data, self._rng))
+            self._note(self._unknown, prepared.name, data)
+            return 1
         return self._start_forwarding(prepared.query(data), reply, tcp=tcp)
-
-    def _is_fresh(self, prepared: Prepared) -> bool:
-        return bool(prepared.header) and self._clock() < prepared.expires
 
     def _handle_new(self, data: bytes, reply: Reply, *, tcp: bool) -> int:
         try:
@@ -291,6 +303,8 @@ class Server:
             if local.records is not None:
                 self._prepared.put(query, local.reply, local.records, tcp=tcp)
             reply(local.reply)
+            if local.reply[3] & 0xF == dns.rcode.NXDOMAIN:
+                self._note(self._unknown, query.name, data)
             return MAX_BATCH
         if local is not None and local.precedence is not Precedence.WITHOUT_UPSTREAM:
             self._start_forwarding(query, reply, local, tcp=tcp)
@@ -317,6 +331,7 @@ class Server:
         limit = MAX_MESSAGE if tcp else query.udp_limit
         if not self._upstreams:
             reply(messages.reply_code(query, dns.rcode.SERVFAIL, limit))
+            self._note(self._unknown, query.name, query.data)
             return MAX_BATCH  # building a reply with dnspython is expensive
         known = self._prepared.get(query.data, tcp=tcp)
         task = self._group.create_task(self._forward(query, known, local, reply, tcp=tcp))
@@ -350,9 +365,14 @@ class Server:
         except UnavailableError:
             code = dns.rcode.NXDOMAIN if is_label(query.name) else dns.rcode.SERVFAIL
             message = messages.reply_code(query, code, limit)
+            is_outside = code == dns.rcode.SERVFAIL and local is None
+            if is_outside and query.type_and_class[0] == dns.rdatatype.A:
+                self._note(self._unanswered, query.name, query.data)
         if local is not None and not self._is_better(query, message, local):
             message = local.reply
         reply(relay.truncate(message, query, limit))
+        if message[3] & 0xF:
+            self._note(self._unknown, query.name, query.data)
 
     def _is_better(self, query: Query, message: bytes, local: LocalAnswer) -> bool:
         """Return whether a forwarded query's reply takes the place of the local answer."""
@@ -367,7 +387,7 @@ class Server:
         """Return a cached or fresh upstream reply, after allowing it in the outbound rules."""
         async with self._quota, self._forwarder.quota:
             has_engine = self._engine is not None
-            if known and self._is_fresh(known):
+            if known and known.header and self._clock() < known.expires:
                 message = known.reply(query.data, self._rng)
             else:
                 seconds = LABEL_SECONDS if is_label(query.name) else None
@@ -376,6 +396,8 @@ class Server:
                 message = await self._forwarder.ask(
                     query, upstreams, tcp=tcp, pool=self._pool, seconds=seconds
                 )
+                if self._unanswered and seconds is None:  # An engine answers labels itself.
+                    self._unanswered.clear()
                 # The entry is gone if names or servers have changed meanwhile.
                 is_current = known and self._prepared.get(query.data, tcp=tcp) is known
                 if is_current and len(message) <= limit:
@@ -385,6 +407,53 @@ class Server:
             if admit and not await admit(messages.parse_answer_untrusted(message, query)):
                 return messages.reply_code(query, dns.rcode.SERVFAIL, limit)
             return message
+
+    def _note(self, failures: FailedNames, name: str, data: bytes) -> None:
+        if int.from_bytes(data[:2]) != TEST_QUERY_ID and not name.endswith(".arpa"):
+            failures.note(name, self._clock())
+
+    def unknown_names(self) -> tuple[UnknownName, ...]:
+        """Return the names that have recently failed, and are not known to resolve by now."""
+        now = self._clock()
+        failed = dict(self._unknown.recent(now))
+        for name, when in self._prepared.resolved() if failed else ():
+            failed.pop(name, None)
+            for prefix in _prefixes(name):  # The resolver went on to one of its search domains.
+                if prefix in failed and abs(when - failed[prefix].last) <= MAX_CACHE_SECONDS + 1:
+                    del failed[prefix]
+        return tuple(
+            UnknownName(
+                name=name,
+                age=now - failure.last,
+                former_owner=self._names.former_owner(self._networks, name),
+            )
+            for name, failure in failed.items()
+            if not self._names.find(self._networks, name, self._links)
+        )
+
+    def outage(self) -> NameServerOutage | None:
+        """Return the upstream servers that have recently failed, and have not answered since."""
+        now = self._clock()
+        servers = [it for it in self._direct or self._upstreams if not it.is_engine]
+        failures = [it for name, it in self._unanswered.recent(now) if self._is_outside(name)]
+        if sum(failure.lookups for failure in failures) >= MIN_UNANSWERED:
+            last = max(failure.last for failure in failures)
+            return NameServerOutage(servers=tuple(it.host for it in servers), age=now - last)
+        misses = {it.host: self._forwarder.last_miss(it) for it in servers[:-1]}
+        ages = {host: now - last for host, last in misses.items() if last is not None}
+        if ages and min(ages.values()) < RECENT_SECONDS:
+            return NameServerOutage(servers=tuple(ages), age=min(ages.values()), has_fallback=True)
+        return None
+
+    def _is_outside(self, name: str) -> bool:
+        """Return whether a name is neither in the swarm nor a search domain's expansion."""
+        is_expansion = any(prefix in self._unknown for prefix in _prefixes(name))
+        return not is_expansion and not self._names.is_on(self._networks, name)
+
+
+def _prefixes(name: str) -> Iterator[str]:
+    """Yield the names that a search domain may have expanded to this one."""
+    return (name[:end] for end, character in enumerate(name) if character == ".")
 
 
 def _send(udp: socket.socket, client: tuple[str, int], message: bytes) -> None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import importlib
 import socket
+import time
+from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
@@ -26,6 +28,7 @@ from agent.nft.writer import TableWriter
 from agent.places import ContainerNetns
 from agent.watched import Wakeup
 from swarm.errors import PreconditionError, SwarmError
+from swarm.reports.traffic import RECENT_SECONDS, ContainerFailures, UnknownName
 
 if TYPE_CHECKING:
     from agent.dataplane import Dataplane
@@ -37,6 +40,9 @@ PARK_DELAY: Final = 0.2
 
 No attach has to wait for the keeper.
 """
+
+MAX_ENDED: Final = 32
+"""Maximum number of ended containers whose failed lookups are kept. They may explain a crash."""
 
 _redirecting = ThreadPoolExecutor(2, "dns-redirect")
 """The threads that call nftables. If such calls hang, queries still get a default thread."""
@@ -79,6 +85,7 @@ class DnsService:
         self._group: asyncio.TaskGroup | None = None
         self._served: dict[str, _Served] = {}
         self._inherited = {} if keeper is None else keeper.inherited[DNS]
+        self._ended: deque[tuple[str, float, tuple[UnknownName, ...]]] = deque(maxlen=MAX_ENDED)
         self._restored = False
         self._changed = Wakeup()
         self._unparked: set[str] = set()  # the keys whose change the keeper does not have yet
@@ -221,6 +228,8 @@ class DnsService:
     async def stop(self, key: str) -> None:
         """Stop the DNS server of a container, if there is one."""
         async with self._lock(key):
+            if key in self._served and (names := self._served[key].server.unknown_names()):
+                self._ended.append((key, time.monotonic(), names))
             netns_path = await self._close(key)
             if netns_path is not None:
                 with suppress(SwarmError):  # the namespace may be gone, and the redirect with it
@@ -241,6 +250,20 @@ class DnsService:
                 served.held = served.held._replace(key=new)
                 served.server.find_bypass = partial(self._bypass_of, new)
                 self._park_soon(old, new)
+
+    def failures(self) -> dict[str, ContainerFailures]:
+        """Return the recent failed lookups of running and ended containers, by key."""
+        found = {}
+        for key, end, names in self._ended:
+            aged = (replace(name, age=name.age + time.monotonic() - end) for name in names)
+            recent = tuple(name for name in aged if name.age < RECENT_SECONDS)
+            found[key] = ContainerFailures(container_id=key, has_ended=True, names=recent)
+        for key, served in self._served.items():
+            names = served.server.unknown_names()
+            found[key] = ContainerFailures(
+                container_id=key, names=names, outage=served.server.outage()
+            )
+        return {key: it for key, it in found.items() if it.names or it.outage}
 
     def forget_bypass(self, key: str | None = None) -> None:
         """Discard what :attr:`find_bypass` returned for one container, or for all of them."""

@@ -8,6 +8,7 @@ while each address still has the same owner, and keeps the counts by service or 
 - ``recorder`` polls the tables and identifies clients and servers. Start reading here.
 - ``kernel`` reads a table's counters, and ``cursor`` computes the increase since the last reading.
 - ``ledger`` stores a bounded number of flows, and ``state`` saves them to disk.
+- ``refusals`` keeps the latest refused connections for the doctor.
 """
 
 from agent.flows.recorder import FlowRecorder

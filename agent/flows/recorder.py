@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import time
 from collections import Counter
+from collections.abc import AsyncIterator, Collection
+from dataclasses import replace
 from typing import Final
 
 import structlog
 
 from agent.dataplane import Dataplane
+from agent.dataplane.names import outbound_name
 from agent.flows import state
 from agent.flows.cursor import Count, Cursor, Element
 from agent.flows.kernel import protocol_name, read_table
 from agent.flows.ledger import Loss
+from agent.flows.refusals import Refusals, Refused
 from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
-from agent.networks import LocalNetworks
+from agent.networks import Attachment, LocalNetworks
 from agent.places import HOST, RouterOrHost
 from agent.policy.rules import OUTBOUND_TABLE, TABLE
 from swarm.errors import NotFoundError, SwarmError
-from swarm.reports.facts import Facts
+from swarm.reports.facts import Facts, ServerAddress
 from swarm.reports.flows import (
     CONTAINER,
     OUTSIDE,
+    REFUSED,
     SERVICE,
     UNKNOWN,
     FlowFacts,
@@ -31,6 +37,7 @@ from swarm.reports.flows import (
     FlowsQuestion,
     RecordingFacts,
 )
+from swarm.reports.traffic import RefusedFlow
 from swarm.settings.policy import Identity, Mode
 
 READ_INTERVAL: Final = 5.0
@@ -74,6 +81,8 @@ class FlowRecorder:
         self._state = saved
         self._unsaved = False
         self._errors: dict[str, str] = {}
+        self._refusals = Refusals()
+        self._testing: list[set[str]] = []  # addresses and outbound interfaces
         self._reading = asyncio.Lock()
         networks.policy.before_change(self._read_before_change)
 
@@ -119,6 +128,50 @@ class FlowRecorder:
             if question.network_id in {"", recording.network_id}
         )
         return Facts(flows=flows, recordings=recordings)
+
+    async def refusals(self) -> tuple[RefusedFlow, ...]:
+        """Return the recently refused connections that the policy would still refuse."""
+        await self.refresh()
+        now = time.time()
+        return tuple(filter(None, (self._judge(it, now) for it in self._refusals.recent(now))))
+
+    def _judge(self, refused: Refused, now: float) -> RefusedFlow | None:
+        key, element, client, when = refused
+        policy = self._networks.policy
+        server = ServerAddress(address=element.server, protocol=key.protocol, port=key.port)
+        refusal = RefusedFlow(key=replace(key, server_names=()), age=max(now - when, 0))
+        if not key.network_id:
+            if policy.outbound_identity(element.client) is None:
+                return replace(refusal, has_ended=True)
+            is_refused = policy.refuses_outbound(element.client, server, key.server_names)
+            return refusal if is_refused else None
+        if self._owner(key.network_id, element.server) != (key.server_kind, key.server):
+            return None
+        source = ipaddress.ip_address(element.client)
+        has_ended = self._owner(key.network_id, element.client) != (key.client_kind, key.client)
+        if not has_ended:  # Its labels may have changed.
+            client = policy.identity(key.network_id, source) or client
+        rules = policy.refusing_rules(key.network_id, client, source, server)
+        if rules is None:
+            return None
+        network = self._state.names.get(key.network_id, "")
+        return replace(refusal, network=network, has_ended=has_ended, server_rules=rules)
+
+    @contextlib.asynccontextmanager
+    async def testing(self, attachments: Collection[Attachment]) -> AsyncIterator[None]:
+        """Keep the connections of a container out of :meth:`refusals` while it is being tested."""
+        clients = {str(ip) for own in attachments for ip in own.ips}
+        clients.update(outbound_name(own.endpoint_id) for own in attachments)
+        places: list[RouterOrHost] = [HOST, *(own.network_id for own in attachments)]
+        for place in places:
+            await self._read(place)
+        self._testing.append(clients)
+        try:
+            yield
+            for place in places:
+                await self._read(place)
+        finally:
+            self._testing.remove(clients)
 
     def recordings(self) -> list[RecordingFacts]:
         """Return the recording status of each network that has a policy or recorded flows."""
@@ -203,10 +256,22 @@ class FlowRecorder:
             ledger.add(
                 FlowFacts(key=key, connections=count.connections, first_seen=seen, last_seen=seen)
             )
+            if verdict == REFUSED:
+                self._note_refusal(key, element, count.last)
         if lost:
             ledger.lose(network_id, lost, time.time_ns())
         self.totals[network_id, verdict] += lost + sum(count.connections for count in new.values())
         self._unsaved = True
+
+    def _note_refusal(self, key: FlowKey, element: Element, when: float) -> None:
+        is_test = any(element.client in clients for clients in self._testing)
+        if is_test or UNKNOWN in {key.client_kind, key.server_kind}:
+            return
+        client = None
+        if key.network_id:
+            source = ipaddress.ip_address(element.client)
+            client = self._networks.policy.identity(key.network_id, source)
+        self._refusals.add(Refused(key, element, client or Identity(), when))
 
     def _key(self, network_id: str, verdict: str, element: Element, last: float) -> FlowKey:
         names: list[str] = []

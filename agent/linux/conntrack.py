@@ -109,6 +109,7 @@ class Connection:
         tcp_state: TCP_CONNTRACK_*; 0 for other protocols.
         server_closed_first: whether the server has sent the first FIN.
         mark: connection mark.
+        timeout: seconds until the entry expires.
         identity: the attributes by which the kernel finds it.
     """
 
@@ -124,6 +125,7 @@ class Connection:
     server_closed_first: bool
     mark: int
     identity: bytes
+    timeout: int = 0
 
     @property
     def open(self) -> bool:
@@ -358,10 +360,8 @@ def parse(body: bytes) -> Connection | None:
     server_flags = int.from_bytes(tcp.get(_TCP_FLAGS[1], b"")[:1])
     # A reset that the kernel cannot verify, because it has missed packets, only shortens the
     # entry's life; see expire_tcp.
-    if (
-        state == _TCP_ESTABLISHED
-        and int.from_bytes(attrs.get(_TIMEOUT, b"\xff"), "big") <= RESET_TIMEOUT
-    ):
+    timeout = int.from_bytes(attrs.get(_TIMEOUT, b"\xff"), "big")
+    if state == _TCP_ESTABLISHED and timeout <= RESET_TIMEOUT:
         state = _TCP_CLOSE
     identity = nested(_TUPLE_ORIG, attrs.get(_TUPLE_ORIG, b""))
     identity += b"".join(attribute(kind, attrs[kind]) for kind in (_ID, _ZONE) if kind in attrs)
@@ -378,4 +378,5 @@ def parse(body: bytes) -> Connection | None:
         server_closed_first=bool(server_flags & _CLOSED_FIRST),
         mark=int.from_bytes(attrs.get(_MARK, b""), "big"),
         identity=identity,
+        timeout=timeout,
     )

@@ -7,6 +7,7 @@ import contextlib
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -32,7 +33,7 @@ from swarm.api.overswarm.v1.policy_pb2_grpc import PoliciesStub
 from swarm.errors import NotFoundError, SwarmError, UnavailableError
 from swarm.linux.nftables import NftablesError
 from swarm.model import Network
-from swarm.reports.facts import PolicyFacts
+from swarm.reports.facts import PolicyFacts, ServerAddress
 from swarm.settings import policy
 from swarm.settings.policy import Identity, Mode, OutboundRule
 from swarm.util.ip import IPAddress
@@ -151,6 +152,28 @@ class Policies:
         identity, allowed = self._limited[interface]
         names = self.gate.names(interface, address)
         return explain_outbound(identity, allowed, address, port, names)
+
+    def refusing_rules(
+        self, network_id: str, client: Identity, source: IPAddress, server: ServerAddress
+    ) -> tuple[str, ...] | None:
+        """Return a server's rules if they refuse a connection now. The client may have ended."""
+        table = self._networks[network_id].table if network_id in self._networks else None
+        if table is None or table.mode is not Mode.ENFORCE:
+            return None
+        _, allowed, stack = table.server(ip_address(server.address))
+        if any(
+            it.allows(client, source, server.protocol, server.port, stack=stack) for it in allowed
+        ):
+            return None
+        return tuple(map(str, allowed))
+
+    def refuses_outbound(
+        self, interface: str, server: ServerAddress, names: Collection[str]
+    ) -> bool:
+        """Return whether a container's rules refuse a connection to a host with these names."""
+        _, allowed = self._limited[interface]
+        address = ip_address(server.address)
+        return not any(it.allows(address, server.protocol, server.port, names) for it in allowed)
 
     def before_change(self, callback: Callable[[RouterOrHost], Awaitable[None]]) -> None:
         """Register a callback to await before an address or interface loses its owner.

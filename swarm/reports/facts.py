@@ -17,6 +17,7 @@ from swarm.reports.packets import ReplyFacts, SendQuestion, WatchFacts, WatchQue
 from swarm.reports.problems import Problem
 from swarm.reports.stalls import Stall
 from swarm.reports.stats import StatsQuestion, TaskStats
+from swarm.reports.traffic import TrafficFacts, TrafficQuestion
 from swarm.reports.volumes import (
     ProjectVolume,
     ProjectVolumesQuestion,
@@ -180,6 +181,7 @@ class Question:
     send: SendQuestion | None = None
     host_checks: HostChecksQuestion | None = None
     stats: StatsQuestion | None = None
+    traffic: TrafficQuestion | None = None
 
 
 # Answers
@@ -552,3 +554,4 @@ class Facts:
     replies: tuple[ReplyFacts, ...] = ()
     host_checks: tuple[HostCheck, ...] = ()
     stats: tuple[TaskStats, ...] = ()
+    traffic: TrafficFacts | None = None

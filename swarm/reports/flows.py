@@ -58,3 +58,8 @@ class RecordingFacts:
     lost: int = 0
     last_lost: int = 0
     error: str = ""
+
+
+def port_text(key: FlowKey) -> str:
+    """Format a flow's port as ``5432/tcp``, or as just the protocol if that has no ports."""
+    return f"{key.port}/{key.protocol}" if key.port else key.protocol

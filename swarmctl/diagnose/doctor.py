@@ -29,6 +29,7 @@ from swarm.reports.facts import (
     Target,
 )
 from swarm.reports.stalls import Part, Stall
+from swarm.reports.traffic import TrafficQuestion
 from swarm.settings.label_values import is_on
 from swarm.util.lookup import lookup
 from swarmctl.diagnose.check import Check, failed, passed, warning
@@ -56,6 +57,7 @@ from swarmctl.diagnose.health.members import judge_engine, judge_problem, judge_
 from swarmctl.diagnose.health.other_hosts import judge_other_hosts
 from swarmctl.diagnose.health.proxies import check_traefik
 from swarmctl.diagnose.health.services import judge_services
+from swarmctl.diagnose.health.traffic import judge_traffic
 from swarmctl.diagnose.health.unencrypted import judge_unencrypted_traffic
 from swarmctl.diagnose.local.duplicates import check_duplicates
 from swarmctl.diagnose.local.host import (
@@ -65,7 +67,7 @@ from swarmctl.diagnose.local.host import (
     judge_absent_daemon,
     judge_denial,
 )
-from swarmctl.diagnose.nodes import Nodes
+from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.diagnose.paths.foreign import judge_networks
 from swarmctl.diagnose.paths.foreign_paths import ask_foreign
 from swarmctl.diagnose.probes.rounds import check_services
@@ -142,8 +144,9 @@ def examine_service(
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
     facts = _collect(client, nodes, progress)
     yield from _check_addresses(facts)
+    name = service.spec.annotations.name if service else reference
+    traffic = judge_traffic(_ask_about_traffic(nodes, facts), facts, name)
     if service is not None:
-        name = service.spec.annotations.name
         yield from judge_services(replace(facts, services={service.id: service}))
         yield from judge_aliases(facts, name)
         yield from judge_hidden_addresses(facts, name)
@@ -151,10 +154,12 @@ def examine_service(
         if wanted and not running and service.job_status is None:
             fix = f"see 'swarm service ps --no-trunc {name}'"
             yield failed("tasks", f"no task of {name} is running", fix, "not-running")
+            yield from traffic
             return
-    yield from judge_paths_of(facts, service.spec.annotations.name if service else reference)
+    yield from judge_paths_of(facts, name)
     progress("Testing the service")
-    yield from check_services(nodes, facts, service.spec.annotations.name if service else reference)
+    yield from check_services(nodes, facts, name)
+    yield from traffic
 
 
 def _examine_daemon(
@@ -208,7 +213,9 @@ def _examine_daemon(
     yield from _check_addresses(facts)
     yield from judge_aliases(facts)
     progress("Testing the services")
+    traffic = _ask_about_traffic(nodes, facts)
     yield from check_services(nodes, facts)
+    yield from judge_traffic(traffic, facts)
     yield from judge_other_hosts(
         answer for answer in other_hosts if answer.node not in facts.errors
     )
@@ -225,6 +232,15 @@ def _check_addresses(facts: ClusterFacts) -> Iterator[Check]:
     """Look for duplicates of the nodes' addresses, but only if some node is hard to reach."""
     if facts.has_lost_contact:
         yield from check_duplicates(facts.node_addresses)
+
+
+def _ask_about_traffic(nodes: Nodes, facts: ClusterFacts) -> Iterable[Answer]:
+    """Start asking the responsive nodes for their recent failures. Reading the result blocks."""
+    question = Question(traffic=TrafficQuestion(all_names=bool(nodes.limit)))
+    if nodes.limit:
+        return nodes.ask(question)
+    node_ids = [node_id for node_id in facts.ready if nodes.name(node_id) not in facts.errors]
+    return nodes.ask(question, *node_ids) if node_ids else ()
 
 
 def _ask_if_manager_hangs(client: Client) -> list[Stall]:

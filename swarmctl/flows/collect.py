@@ -166,11 +166,6 @@ class Collector:
         return new
 
 
-def port_text(key: FlowKey) -> str:
-    """Format a flow's port as ``5432/tcp``, or as just the protocol if that has no ports."""
-    return f"{key.port}/{key.protocol}" if key.port else key.protocol
-
-
 def server_text(key: FlowKey) -> str:
     """Return a flow's server for display, preferring the hostnames that the client looked up."""
     return ", ".join(key.server_names) or key.server

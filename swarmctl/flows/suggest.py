@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from swarm.errors import InvalidArgumentError
 from swarm.model import Network, Service
-from swarm.reports.flows import ALLOWED, CONTAINER, OUTSIDE, REFUSED, SERVICE, FlowKey
+from swarm.reports.flows import ALLOWED, CONTAINER, OUTSIDE, REFUSED, SERVICE, FlowKey, port_text
 from swarm.settings.policy import (
     ALLOW,
     MAX_ITEMS,
@@ -39,7 +39,7 @@ from swarm.settings.policy import (
     targets_of,
 )
 from swarm.util.ip import IPNetwork
-from swarmctl.flows.collect import Observed, port_text, server_text
+from swarmctl.flows.collect import Observed, server_text
 from swarmctl.text import printable
 
 _Peer = TypeVar("_Peer", Client, IPNetwork, str)

@@ -18,11 +18,12 @@ from swarm.reports.flows import (
     SERVICE,
     FlowFacts,
     FlowKey,
+    port_text,
 )
 from swarm.settings.policy import ALLOW, STACK_LABEL, parse_allow, service_identity
 from swarm.specs import container_of
 from swarm.util.durations import SECOND
-from swarmctl.flows.collect import Observed, port_text, server_text
+from swarmctl.flows.collect import Observed, server_text
 from swarmctl.ui.state import Json
 
 RECENT: Final = 3600.0

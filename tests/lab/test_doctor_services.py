@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -429,11 +430,108 @@ def test_closed_paths_raise_no_alarm_and_nobody_sees_the_packets(site, extra):
     flows = (
         json.loads(flows) if flows.startswith("[") else list(map(json.loads, flows.splitlines()))
     )
+    flows = [it for it in flows if it["Client"] not in {"caller", "crash"}]  # of other tests
     assert [(it["Server"], it["Port"], it["Connections"]) for it in flows] == [("open", 80, 1)]
     for name, visits in (("open", 1), ("closed", 0), ("hidden", 0)):
         log = cluster.swarm("m1", "service", "logs", name)
         assert (log.count("ready"), log.count("visit")) == (1, visits), log
     cluster.remove("m1", "guest")
+
+
+def attempt(site, service, *command):
+    """Run busybox in a service's newest task on w1, and return whether it has succeeded."""
+    script = f"busybox timeout 4 busybox {' '.join(command)} >/dev/null 2>&1; echo $?"
+    output = site.hosts.engines["w1"].docker("exec", site.container(service), "sh", "-c", script)
+    return output.strip() == "0"
+
+
+def traffic(site, *words, host="m1"):
+    return Report(site.lab, host, *words).lines("warning", names=["traffic"])
+
+
+def test_real_failures_are_reported_until_they_are_repaired(site, extra):
+    site.cluster.network("guarded", "--label=overswarm.policy=enforce")
+    site.create("store", "--network=guarded", "--label=overswarm.allow=81 from caller")
+    site.create("caller", "--network=guarded", "--label=overswarm.outbound=none")
+    trace(site.cluster, "caller", "store", "-p", "82")
+    for host in ("store", "web", "client", "never", "192.0.2.254:81"):
+        assert not attempt(site, "caller", "wget", "-O-", f"http://{host}/")
+    lines = traffic(site, "caller")
+    names = (
+        "*other-network: caller on w1 could not resolve client: *client on network blue*",
+        "*other-network: caller on w1 could not resolve web: *--network-add blue caller",
+    )
+    refusals = (
+        "*policy: caller on w1 could not connect to store (80/tcp)*network guarded*",
+        "*policy: caller on w1 could not connect to 192.0.2.254 (81/tcp): its outbound rules*",
+    )
+    assert_lines(lines, *names, *refusals)
+    for line in lines:
+        if command := re.search(r"to allow it: swarm ([^;]+)", line):
+            site.cluster.swarm("m1", *shlex.split(command[1]), "--detach")
+    eventually(lambda: attempt(site, "caller", "wget", "-O-", "http://store/"), True)
+    assert_lines(eventually(lambda: traffic(site, host="w1"), lambda it: len(it) <= 2), *names)
+
+
+@release
+def test_a_client_that_crashes_of_its_failures(site, extra):
+    site.cluster.network("locked", "--label=overswarm.policy=enforce")
+    site.create("vault", "--network=locked")
+    script = "wget -O- http://vault/; wget -O- http://web/"
+    options = ("--name=crash", "--network=locked", "--constraint=node.hostname==w1")
+    common = ("-d", "--no-resolve-image", "--stop-signal=KILL", "--restart-condition=none")
+    site.docker("service", "create", *common, *options, "busybox", "sh", "-c", script)
+    eventually(lambda: site.docker("service", "ps", "crash"), lambda text: "Failed" in text)
+    lines = eventually(lambda: traffic(site, "crash"), lambda it: len(it) == 2)
+    assert_lines(lines, "*crash on w1 could not connect to vault*", "*could not resolve web*")
+    site.docker("service", "update", "-d", "--args=sleep 900", "crash")
+    assert traffic(site, "crash") == []
+
+
+@release
+def test_a_client_that_keeps_a_name_and_an_address_which_have_left(site, extra):
+    site.create("old", "--network=blue")
+    site.create("keeper", "--network=blue")
+    inspected = json.loads(site.docker("service", "inspect", "old"))
+    address = inspected[0]["Endpoint"]["VirtualIPs"][0]["Addr"].partition("/")[0]
+    eventually(lambda: attempt(site, "keeper", "wget", "-O-", f"http://{address}/"), True)
+    site.docker("service", "rm", "old")
+
+    def use():
+        for host in ("old", address):
+            attempt(site, "keeper", "wget", "-O-", f"http://{host}/")
+        return traffic(site, "keeper")
+
+    assert_lines(
+        eventually(use, lambda it: len(it) == 2),
+        f"*old-address: keeper on w1 could not connect to {address} (80/tcp): *belonged to old*",
+        "*unknown-name: keeper on w1 could not resolve old: old had that name*",
+    )
+    site.docker("service", "update", "-q", "--force", "--update-monitor=1s", "keeper")
+    site.cluster.attempt("m1", "trace", "keeper", address, "-p", "80")
+    assert traffic(site, "keeper") == []
+
+
+@release
+def test_a_dead_name_server_behind_dockers_own(site):
+    engine = site.hosts.engines["w1"]
+    site.cluster.network("sealed", "--internal")
+    eventually(lambda: engine.docker("network", "ls"), lambda text: "sealed" in text)
+    engine.docker("network", "create", "local")
+    try:
+        for name, network in (("both", "blue"), ("sealed", "sealed")):
+            options = (f"--name={name}", f"--network={network}", "--dns=192.0.2.53")
+            engine.docker("run", "-d", *options, "busybox", "sleep", "900")
+        engine.docker("network", "connect", "local", "both")
+        for name in ("both", "sealed"):
+            attempt(site, name, "nslookup", "www.example.test")
+            attempt(site, name, "nslookup", "www.example.test")
+        assert_lines(
+            eventually(lambda: traffic(site), bool),
+            "*name-server: both on w1 could not resolve outside names: *name server 192.0.2.53 *",
+        )
+    finally:
+        engine.docker("rm", "-f", "both", "sealed")
 
 
 def test_an_unknown_service_is_refused(site):

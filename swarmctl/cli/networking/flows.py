@@ -315,7 +315,8 @@ def _passes(row: Row, filters: Mapping[str, list[str]]) -> bool:
 
 
 def _row(flow: FlowFacts, network: str) -> Row:
-    from swarmctl.flows.collect import port_text, server_text
+    from swarm.reports.flows import port_text
+    from swarmctl.flows.collect import server_text
 
     key = flow.key
     network_name = (network or key.network_id) if key.network_id else "(outbound)"

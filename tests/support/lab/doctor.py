@@ -35,7 +35,7 @@ class Report:
     @property
     def problems(self):
         """The failures and warnings of the tests of services."""
-        return self.lines("failed", "warning")
+        return self.lines("failed", "warning", names=(*TOPICS, "traffic"))
 
     @property
     def passed(self):
