@@ -123,7 +123,7 @@ async def test_a_name_that_a_search_domain_has_is_no_failure(netns):
 async def test_an_outage_lasts_until_a_server_answers(netns):
     async with container(netns) as client:
         client.upstream.is_broken = True
-        await client.ask("db", *["db.corp", "db.back"] * 2, "www.test")
+        await client.ask("db", *["db.corp", "cache.back"] * 2, "www.test")
         await client.ask("www.test", kind="AAAA")
         assert client.server.outage() is None
         await client.ask("www.test")

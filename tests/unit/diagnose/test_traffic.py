@@ -134,6 +134,7 @@ def test_an_ended_client_counts_only_if_it_will_fail_again():
     failed = task(state=TaskState.FAILED, desired=TaskState.SHUTDOWN)
     assert faults(judge(ended, tasks=[failed]))
     assert not faults(judge(ended, tasks=[]))
+    assert not faults(judge(ended, (replace(APP, stopped=True), DB), [failed]))
     assert not faults(judge(ended, tasks=[task(state=TaskState.COMPLETE)]))
     assert not faults(judge(ended, (service("app", "side"), DB), [failed]))
     assert not faults(judge(ended, (service("app", "front", stack="new"), DB), [failed]))
