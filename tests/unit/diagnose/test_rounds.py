@@ -397,3 +397,20 @@ WITHOUT_ARP = replace(OUTBOUND, gateway=GatewayState.UNKNOWN)
 )
 def test_the_way_out_passes_only_with_its_gateway(worlds, status):
     assert [check.status for check in Run(*worlds).checks if check.name == "outbound"] == [status]
+
+
+def test_a_virtual_address_stays_a_problem_while_one_of_its_tasks_runs():
+    later = World(tasks={}, missed={("n2", "survey")})
+    assert Run(World(lost={("a", VIP)}), later).problems
+
+
+def test_a_warning_on_another_path_does_not_replace_a_failure():
+    broken = World(lost={("a", VIP)})
+    later = replace(broken, missed={("n1", "survey")}, dropping_table="mine")
+    assert Run(broken, broken, later).texts(Status.FAILED)
+
+
+def test_a_warning_gets_a_last_round_if_its_retest_was_impossible():
+    starting = World(tasks={"n1": [replica(1, state=BackendState.STARTING)]})
+    assert len(Run(starting).packets) == 2
+    assert not Run(starting, World(missed={("n1", "survey")}), WELL).problems
