@@ -202,6 +202,8 @@ class _Tester:
         planned = self._plan(survey, clients, subjects)
         wanted = [it for it in planned if subjects is None or it.subject in subjects]
         probes = [it for it in wanted if isinstance(it, Probe)]
+        # Watches cost more than packets, so keep them to as few runs as possible.
+        probes.sort(key=lambda probe: not probe.journey.watched)
         journeys = [probe.journey for probe in probes]
         outcomes = follow(self._nodes, journeys, is_thorough=subjects is not None)
         findings = [Finding(it) for it in wanted if isinstance(it, Result)]
