@@ -36,6 +36,7 @@ from swarmctl.diagnose.paths.names import (
     Names,
     choose_sources,
     describe,
+    explain_absence,
     is_same_endpoint,
     judge_source,
     judge_target,
@@ -128,10 +129,13 @@ def _find(client: Client, nodes: Nodes, source: str, target: str) -> Names:
     question = Question(find=FindQuestion(references=(source, target)))
     answers = list(nodes.ask(question))
     matches = _locate(nodes, answers)
-    services: Iterable[str] = ()
+    services = {}
     attachable = {}
     if not nodes.limit:
-        services = (service.spec.annotations.name for service in client.services())
+        missing = {source, target} - {located.endpoint.reference for located in matches}
+        for service in client.services() if missing else ():
+            if (name := service.spec.annotations.name) in missing:
+                services[name] = explain_absence(client.tasks(service_ids=[service.id]))
         attachable = {network.id: network.spec.attachable for network in client.networks()}
     return Names(
         source=source,
@@ -141,7 +145,7 @@ def _find(client: Client, nodes: Nodes, source: str, target: str) -> Names:
         silent=_errors(answers),
         limit=nodes.limit,
         attachable=attachable,
-        services=frozenset(services),
+        services=services,
     )
 
 

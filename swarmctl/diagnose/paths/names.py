@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from itertools import product
 
+from swarm.model import Task, TaskState
 from swarm.reports.facts import ConnectionFacts, EndpointFacts
 from swarmctl.diagnose.check import Check, failed, passed
 
@@ -24,6 +26,16 @@ class Located:
     endpoint: EndpointFacts
 
 
+class Absence(Enum):
+    """Why no node has reported an endpoint of a service."""
+
+    NOT_RUNNING = auto()
+    NO_NETWORK = auto()
+    """Its running tasks are on no overlay network, or only on the ingress network."""
+    UNREPORTED = auto()
+    """Its running tasks are on nodes that gave no answer, or are just starting or ending."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Names:
     """The results of looking up the source and target of a trace on all nodes.
@@ -34,7 +46,7 @@ class Names:
         silent: the error of each node that did not answer, by host name.
         limit: the reason why only this node was queried, or empty if all were.
         attachable: whether containers may join a network, by network ID. Empty on a worker.
-        services: the names of all services.
+        services: the source and the target, if they are services without a known endpoint.
         resolved: the source's DNS lookup of the target, or None if the target is an address.
     """
 
@@ -45,7 +57,7 @@ class Names:
     silent: Mapping[str, str] = field(default_factory=dict)
     limit: str = ""
     attachable: Mapping[str, bool] = field(default_factory=dict)
-    services: frozenset[str] = frozenset()
+    services: Mapping[str, Absence] = field(default_factory=dict)
     resolved: ConnectionFacts | None = None
 
     @property
@@ -61,6 +73,21 @@ class Names:
             and source.endpoint.network_id == target.endpoint.network_id
         ]
         return [pair for pair in pairs if not is_same_endpoint(*pair)] or pairs
+
+
+def explain_absence(tasks: Iterable[Task]) -> Absence:
+    """Return why a service with these tasks may have no known endpoint."""
+    running = [
+        task
+        for task in tasks
+        if task.status.state is TaskState.RUNNING and task.desired_state <= TaskState.RUNNING
+    ]
+    if not running:
+        return Absence.NOT_RUNNING
+    networks = (attachment.network for task in running for attachment in task.networks)
+    drivers = (network.driver_state for network in networks if not network.spec.ingress)
+    has_overlay = any(driver is None or driver.name in {"", "overlay"} for driver in drivers)
+    return Absence.UNREPORTED if has_overlay else Absence.NO_NETWORK
 
 
 def choose_sources(name: str, matches: Sequence[Located]) -> Sequence[Located]:
@@ -164,7 +191,15 @@ def _judge_end(name: str, text: str, matches: Sequence[Located], names: Names) -
 
 
 def _unknown_name(name: str, text: str, names: Names) -> Check:
-    if text in names.services:
+    absence = names.services.get(text)
+    if absence is Absence.NO_NETWORK:
+        return failed(
+            name,
+            f"service {text} is running, but on no overlay network, or only on the ingress network",
+            f"swarm service update --network-add NETWORK {text}",
+            "other-network",
+        )
+    if absence is Absence.NOT_RUNNING:
         return failed(
             name,
             f"no task of service {text} is running",
@@ -178,6 +213,13 @@ def _unknown_name(name: str, text: str, names: Names) -> Check:
             f"{text} was not found, but some nodes did not answer: {nodes}",
             "start the agent there with 'systemctl start swarm'; containers keep running meanwhile",
             "agent",
+        )
+    if absence is Absence.UNREPORTED:
+        return failed(
+            name,
+            f"service {text} is running, but no node has reported its tasks",
+            f"'swarm service ps {text}' shows their nodes; Docker Swarm nodes report none",
+            "unknown-name",
         )
     if names.limit:
         return failed(

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from swarm import model
+from swarm.model import TaskState
 from swarm.reports.facts import (
     ConnectionFacts,
     DifferenceFacts,
@@ -17,7 +19,15 @@ from swarm.reports.facts import (
     ProbeFacts,
 )
 from swarmctl.diagnose.check import Status, first_failure
-from swarmctl.diagnose.paths.names import Located, Names, choose_sources, judge_source, judge_target
+from swarmctl.diagnose.paths.names import (
+    Absence,
+    Located,
+    Names,
+    choose_sources,
+    explain_absence,
+    judge_source,
+    judge_target,
+)
 from swarmctl.diagnose.paths.path import Path, judge_outside, judge_path
 from swarmctl.diagnose.paths.policy import judge_policy
 from swarmctl.text import printable
@@ -74,7 +84,14 @@ def test_everything_works() -> None:
         ({"targets": []}, "unknown-name", "there is no container"),
         ({"targets": [], "silent": {"w3": "its agent does not answer"}}, "agent", "w3"),
         ({"targets": [], "limit": "it is a worker"}, "unknown-name", "cannot ask the others"),
-        ({"targets": [], "services": {"c2"}}, "not-running", "no task"),
+        ({"targets": [], "services": {"c2": Absence.NOT_RUNNING}}, "not-running", "no task"),
+        ({"targets": [], "services": {"c2": Absence.NO_NETWORK}}, "other-network", "ingress"),
+        ({"targets": [], "services": {"c2": Absence.UNREPORTED}}, "unknown-name", "is running"),
+        (
+            {"targets": [], "services": {"c2": Absence.UNREPORTED}, "silent": {"w3": "silent"}},
+            "agent",
+            "w3",
+        ),
         ({"targets": [end(2, endpoint_id="", state="exited")]}, "not-running", "exited"),
         ({"targets": [TWO, end(3)]}, "duplicate-name", "10.0.0.2 on w2, 10.0.0.3 on w3"),
         ({"targets": [end(2, network_id="n2", network="red")]}, "other-network", "red"),
@@ -94,6 +111,23 @@ def test_names(change: dict[str, Any], fault: str, words: str) -> None:
     assert (check.status, check.fault) == (Status.FAILED, fault)
     assert words in check.text
     assert check.fix
+
+
+def test_a_service_without_endpoints_may_well_be_running() -> None:
+    def absence(*networks, state=TaskState.RUNNING, desired=TaskState.RUNNING) -> Absence:
+        attached = tuple(model.NetworkAttachment(network=network) for network in networks)
+        status = model.TaskStatus(state=state)
+        return explain_absence(
+            [model.Task(status=status, desired_state=desired, networks=attached)]
+        )
+
+    blue = model.Network(driver_state=model.Driver(name="overlay"))
+    ingress = replace(blue, spec=model.NetworkSpec(ingress=True))
+    host = model.Network(driver_state=model.Driver(name="host"))
+    assert absence() is absence(ingress) is absence(host) is Absence.NO_NETWORK
+    assert absence(ingress, blue) is Absence.UNREPORTED
+    assert absence(blue, state=TaskState.STARTING) is Absence.NOT_RUNNING
+    assert absence(blue, desired=TaskState.SHUTDOWN) is Absence.NOT_RUNNING
 
 
 def test_tasks_of_a_service_share_its_name() -> None:
