@@ -253,6 +253,21 @@ def test_the_doctor_finds_the_application_well(site):
 
 
 @pytest.mark.release
+def test_the_doctor_raises_no_alarm_in_50_runs_under_load(site):
+    eventually(lambda: Report(site.lab, "m1").problems, [])
+    advice = "warning policy published-port: shop_web publishes port 8000"  # see the README
+    alarms = []
+    with site.client.undisturbed(*site.client.targets * 8):
+        for _ in range(50):
+            report = Report(site.lab, "m1")
+            assert report.passed == set(TOPICS), report
+            alarms += report.problems + report.lines("failed", names=None)
+            warnings = report.lines("warning", names=None)
+            alarms += (it for it in warnings if "shop_" in it and not it.startswith(advice))
+    assert not alarms
+
+
+@pytest.mark.release
 @pytest.mark.timeout(3000)
 def test_a_database_logs_none_of_200_runs_of_the_doctor(site):
     stack = site.stack
