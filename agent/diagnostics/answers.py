@@ -56,6 +56,7 @@ from swarm.reports.facts import (
     InventoryFacts,
     InventoryQuestion,
     NodeFacts,
+    NodeQuestion,
     PathFacts,
     PathQuestion,
     PolicyFacts,
@@ -75,6 +76,9 @@ MAX_ITEMS: Final = 1000
 
 ENGINE_SECONDS: Final = 2.0
 """How long a slow engine may delay the answer about its node."""
+
+ROUTES_SECONDS: Final = 1.0
+"""How long a large routing table may delay that answer."""
 
 _EVERYWHERE: Final = (ipaddress.ip_network("0.0.0.0/0"), ipaddress.ip_network("::/0"))
 
@@ -125,7 +129,7 @@ class Answers:
         if question.connect is not None:
             return Facts(connections=await self._connect(question.connect))
         if question.node is not None:
-            return Facts(node=await self._node())
+            return Facts(node=await self._node(question.node))
         if question.status is not None:
             return Facts(status=await self._status())
         if question.hosts is not None:
@@ -293,7 +297,7 @@ class Answers:
 
     # -- the node ----------------------------------------------------------------------------
 
-    async def _node(self) -> NodeFacts:
+    async def _node(self, question: NodeQuestion) -> NodeFacts:
         member = self._member
         disk, disks, engine_problems, api_problems = await asyncio.gather(
             self._disks.of_state(member.settings.state_dir),
@@ -339,14 +343,14 @@ class Answers:
             for text, remedy in cgroups.missing_controllers().values():
                 problems += (Problem(text=text, remedy=remedy),)
             stats = running.dataplane.stats()
-            routes, gateways = await asyncio.to_thread(describe_routes)
+            routes, gateways = await list_routes(question)
             servers = running.networks.host_servers if running.networks else None
             facts = replace(
                 facts,
                 problems=problems,
                 overlaps=tuple(running.overlaps[:MAX_ITEMS]),
-                routes=routes if len(routes) <= MAX_ITEMS else (),
-                gateways=gateways[:MAX_ITEMS],
+                routes=routes,
+                gateways=gateways,
                 name_servers=(*servers.own, *servers.copied) if servers else (),
                 # Compatibility with 0.4 and earlier: those clients read only this field.
                 warnings=tuple(map(str, problems)),
@@ -407,6 +411,18 @@ class Answers:
             containers=tuple(ContainerFacts(id=key, name=name) for key, name in names.items()),
             peers=await self._dataplane().peers(),
         )
+
+
+async def list_routes(question: NodeQuestion) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the host's routes and gateways, if they are wanted and the table is not too large."""
+    if not question.lists_routes:
+        return (), ()
+    try:
+        async with asyncio.timeout(ROUTES_SECONDS):
+            routes, gateways = await asyncio.to_thread(describe_routes)
+    except TimeoutError:  # The doctor then uses the summary in the node's label.
+        return (), ()
+    return routes if len(routes) <= MAX_ITEMS else (), gateways[:MAX_ITEMS]
 
 
 def _limited(items: tuple[T, ...]) -> tuple[T, ...]:

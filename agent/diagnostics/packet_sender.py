@@ -65,24 +65,26 @@ async def send(question: SendQuestion, namespaces: Mapping[str, str]) -> tuple[R
         raise InvalidArgumentError(
             f"a query can send {MAX_PACKETS} packets, and wait for {MAX_SECONDS:.0f} s"
         )
-    for packet in question.packets:
-        validate(packet)
+    destinations = list(map(validate, question.packets))
 
-    def prepare(packet: Packet, sockets: contextlib.ExitStack) -> _Prepared | ReplyFacts:
+    def prepare(
+        packet: Packet, ip: IPAddress, sockets: contextlib.ExitStack
+    ) -> _Prepared | ReplyFacts:
         if packet.container_id and packet.container_id not in namespaces:
             return ReplyFacts(error="the container that was to send it has ended")
         try:
-            raw, port = _open(packet, namespaces.get(packet.container_id, ""), sockets)
+            raw, port = _open(packet, ip.version, namespaces.get(packet.container_id, ""), sockets)
         except (SwarmError, OSError) as error:
             return ReplyFacts(error=str(error))
         try:
-            return _prepare(packet, raw, port)
+            return _prepare(packet, ip, raw, port)
         except OSError as error:
             return ReplyFacts(error=error.strerror or "", has_no_route=error.errno in _NO_ROUTE)
 
     def prepare_all() -> tuple[list[_Prepared | ReplyFacts], contextlib.ExitStack]:
         with contextlib.ExitStack() as sockets:
-            prepared = [prepare(packet, sockets) for packet in question.packets]
+            pairs = zip(question.packets, destinations, strict=True)
+            prepared = [prepare(packet, ip, sockets) for packet, ip in pairs]
             return prepared, sockets.pop_all()
 
     async def exchange(item: _Prepared | ReplyFacts) -> ReplyFacts:
@@ -106,7 +108,8 @@ async def ping(netns: str, ip: IPAddress, size: int, seconds: float) -> None:
 
     def prepare() -> tuple[_Prepared, contextlib.ExitStack]:
         with contextlib.ExitStack() as sockets:
-            return _prepare(packet, *_open(packet, netns, sockets), size), sockets.pop_all()
+            raw, port = _open(packet, ip.version, netns, sockets)
+            return _prepare(packet, validate(packet), raw, port, size), sockets.pop_all()
 
     prepared, sockets = await asyncio.to_thread(prepare)
     with sockets:
@@ -123,9 +126,10 @@ def open_socket(version: int, kind: int, protocol: int = 0) -> socket.socket:
     return sock
 
 
-def _open(packet: Packet, netns: str, sockets: contextlib.ExitStack) -> tuple[socket.socket, int]:
+def _open(
+    packet: Packet, version: int, netns: str, sockets: contextlib.ExitStack
+) -> tuple[socket.socket, int]:
     """Return a raw socket and a source port for a packet. This call blocks."""
-    version = validate(packet).version
     number = packet_format.ip_protocol(packet.protocol, version)
     kind = socket.SOCK_DGRAM if packet.protocol == "udp" else socket.SOCK_STREAM
     with in_netns(netns) if netns else contextlib.nullcontext():
@@ -137,9 +141,10 @@ def _open(packet: Packet, netns: str, sockets: contextlib.ExitStack) -> tuple[so
     return raw, holder.getsockname()[1]
 
 
-def _prepare(packet: Packet, raw: socket.socket, port: int, size: int = 0) -> _Prepared:
+def _prepare(
+    packet: Packet, ip: IPAddress, raw: socket.socket, port: int, size: int = 0
+) -> _Prepared:
     """Route and build a packet. An echo request can be padded to ``size`` bytes."""
-    ip = validate(packet)
     raw.connect((str(ip), 0))
     source = ipaddress.ip_address(raw.getsockname()[0].partition("%")[0])
     data = packet_format.build(packet.protocol, packet.token, (source, port), (ip, packet.port))

@@ -19,7 +19,12 @@ from agent.dataplane.names import outbound_name
 from agent.diagnostics.connections import Place, ask_name_server
 from agent.diagnostics.endpoints import describe_endpoint, parse_address
 from agent.diagnostics.processes import Processes
-from agent.diagnostics.task_interior import Interior, look_inside, with_name_servers
+from agent.diagnostics.task_interior import (
+    Interior,
+    has_default_route,
+    look_inside,
+    with_name_servers,
+)
 from agent.engines.host import HostEngine
 from agent.networks import Attachment, Networks, Stage
 from agent.networks.network import is_overlay
@@ -93,7 +98,10 @@ async def survey(
         located = (
             replace(it, netns=it.netns or paths.get(it.facts.container_id, "")) for it in interiors
         )
-        return [look_inside(interior, processes, other_node) for interior in located]
+        has_way_out = has_default_route()
+        return [
+            look_inside(it, processes, other_node, host_has_way_out=has_way_out) for it in located
+        ]
 
     examined = await asyncio.to_thread(look_inside_all)
     complete = await disk.read(lambda: list(map(with_name_servers, examined)), examined)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
@@ -39,12 +40,17 @@ class Interior:
     pid: int = 0
 
 
-def look_inside(interior: Interior, processes: Processes, other_node: IPAddress | None) -> Interior:
+def look_inside(
+    interior: Interior,
+    processes: Processes,
+    other_node: IPAddress | None,
+    *,
+    host_has_way_out: bool,
+) -> Interior:
     """Add what a task's namespace shows. ``other_node`` is a destination outside this host."""
     task = interior.facts
     if not interior.netns and not task.is_on_host:
         return replace(interior, facts=replace(task, error="its network namespace was not found"))
-    host_has_way_out = _has_default_route()
     try:
         entered = contextlib.nullcontext() if task.is_on_host else in_netns(interior.netns)
         with entered, RouteSocket() as netlink:
@@ -84,7 +90,7 @@ def with_name_servers(interior: Interior) -> Interior:
     return replace(interior, facts=replace(task, has_own_resolver=True, name_servers=shown))
 
 
-def _has_default_route() -> bool:
+def has_default_route() -> bool:
     with RouteSocket() as netlink:
         return netlink.route_to(ip_address(NOWHERE)) is not None
 
@@ -95,18 +101,19 @@ def _with_way_out(
     """Choose a destination that the task reaches through its host, or record why there is none."""
     overlay_interfaces = {it.endpoint.interface for it in task.endpoints}
 
-    def leads_to_host(address: IPAddress) -> bool:
-        route = netlink.route_to(address)
-        links = netlink.links([route.ifindex]) if route else []
+    @functools.cache
+    def leads_to_host(index: int) -> bool:
+        links = netlink.links([index])
         return any(link.kind == "veth" and link.name not in overlay_interfaces for link in links)
 
-    nowhere = ip_address(NOWHERE)
-    if netlink.route_to(nowhere) is None:
+    default = netlink.route_to(ip_address(NOWHERE))
+    if default is None:
         return replace(task, way_out=WayOut.NO_ROUTE)
-    if not leads_to_host(nowhere):
+    if not leads_to_host(default.ifindex):
         return replace(task, way_out=WayOut.OWN_ROUTE)
     task = replace(task, leaves_through_host=True)
-    if other_node is not None and leads_to_host(other_node):
+    route = None if other_node is None else netlink.route_to(other_node)
+    if route is not None and leads_to_host(route.ifindex):
         return replace(task, outside_address=str(other_node))
     if not host_has_way_out:  # Compatibility with 0.12: its doctor would report a failure.
         return replace(task, way_out=WayOut.HOST_HAS_NONE)

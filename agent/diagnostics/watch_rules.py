@@ -33,6 +33,9 @@ def build(
     """
     chains = {}
     rules = list(_common_rules(run, watched))
+    if watched.is_brief:
+        chains["untrace"] = "filter hook prerouting priority -999"  # just after Hook.ARRIVED
+        rules += (f"untrace {it} meta nftrace set 0" for it in match_run(run))
     if watched.namespace.container_id:
         rules += _container_rules(run)
     elif watched.namespace.is_host:

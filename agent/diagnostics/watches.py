@@ -70,6 +70,7 @@ class _Observer:
         self._run = run
         self._progress: dict[Identity, _Progress] = {}
         self._rules: dict[tuple[str, str, int | None], tuple[str, bool]] = {}
+        self._interfaces: dict[int, str] = {}
         with contextlib.ExitStack() as stack:
             self._netns = open_netns(path) if path else own_netns()
             stack.callback(os.close, self._netns)
@@ -139,7 +140,9 @@ class _Observer:
         return sighting
 
     def _interface(self, index: int) -> str:
-        return next((link.name for link in self._routes.links([index])), "")
+        if index not in self._interfaces:
+            self._interfaces[index] = next((link.name for link in self._routes.links([index])), "")
+        return self._interfaces[index]
 
     def _describe(self, drop: nftrace.Event) -> tuple[str, bool]:
         """Return a rule's description, and whether its table may admit other clients."""

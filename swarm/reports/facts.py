@@ -88,7 +88,7 @@ class ConnectQuestion:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeQuestion:
-    pass
+    lists_routes: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -102,6 +102,7 @@ class WatchedNamespace:
     namespace: Namespace = Namespace()
     steered: tuple[Packet, ...] = ()
     held: tuple[int, ...] = ()
+    is_brief: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

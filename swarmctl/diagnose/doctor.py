@@ -214,15 +214,16 @@ def _examine_daemon(
     yield from judge_aliases(facts)
     progress("Testing the services")
     traffic = _ask_about_traffic(nodes, facts)
-    yield from check_services(nodes, facts)
+    with ThreadPoolExecutor(max_workers=1) as pool:
+        foreign = pool.submit(ask_foreign, nodes, ForeignQuestion())
+        yield from check_services(nodes, facts)
     yield from judge_traffic(traffic, facts)
     yield from judge_other_hosts(
         answer for answer in other_hosts if answer.node not in facts.errors
     )
     progress("Comparing the backends with the tasks")
     yield from check_backends(client, nodes, facts)
-    progress("Looking for dropped packets")
-    yield from judge_networks(ask_foreign(nodes, ForeignQuestion()))
+    yield from judge_networks(foreign.result())
     yield from check_images(client, facts)
     yield from check_traefik(client, facts)
     yield from judge_unencrypted_traffic(facts)
@@ -288,20 +289,16 @@ def _shortened(checks: Iterable[Check]) -> Iterator[Check]:
 def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> ClusterFacts:
     """Read the cluster's state, query all nodes, and test the paths between them."""
     progress("Asking the nodes")
-    facts = read_cluster(client, nodes)
-    if not nodes.limit:
-        facts = replace(
-            facts,
-            services={service.id: service for service in client.services()},
-            tasks=client.tasks(),
-            rollouts=read_rollouts(client),
-            networks=client.networks(),
-            encrypts_networks=is_on(
-                client.cluster().spec.annotations.labels, ENCRYPT_NETWORKS_LABEL
-            ),
-            spec_findings=list(read_specs(client).findings()),
-        )
-    facts = with_answers(facts, nodes)
+    with ThreadPoolExecutor(max_workers=1) as pool:
+        state = pool.submit(_read_state, client, nodes)
+        asked = with_answers(ClusterFacts(now=0), nodes, lists_routes=True)
+    facts = replace(
+        state.result(),
+        answers=asked.answers,
+        errors=asked.errors,
+        skews=asked.skews,
+        stalls=asked.stalls,
+    )
     progress("Testing the paths to the other nodes")
     ids = {nodes.name(nodes.local): nodes.local}
     for node in nodes.all:
@@ -311,6 +308,23 @@ def _collect(client: Client, nodes: Nodes, progress: Callable[[str], None]) -> C
     problem = client.info().problem
     problems = {nodes.name(nodes.local): problem} if problem else {}
     return replace(facts, problems=problems, connections=connections, probes=probes)
+
+
+def _read_state(client: Client, nodes: Nodes) -> ClusterFacts:
+    """Read all that the managers know. On a worker, the result is mostly empty."""
+    facts = read_cluster(client, nodes)
+    if nodes.limit:
+        return facts
+    labels = client.cluster().spec.annotations.labels
+    return replace(
+        facts,
+        services={service.id: service for service in client.services()},
+        tasks=client.tasks(),
+        rollouts=read_rollouts(client),
+        networks=client.networks(),
+        encrypts_networks=is_on(labels, ENCRYPT_NETWORKS_LABEL),
+        spec_findings=list(read_specs(client).findings()),
+    )
 
 
 def _test_paths(

@@ -18,7 +18,7 @@ def validate(facts: Facts) -> Facts:
     tasks = facts.survey.tasks if facts.survey else ()
     prefixes = (prefix for task in tasks for port in task.ports for prefix in port.prefixes)
     try:
-        all(map(ip_address, _addresses(facts)))
+        all(map(ip_address, set(_addresses(facts))))
         all(map(ip_network, prefixes))
     except ValueError as error:
         raise WireError("its answer is malformed") from error

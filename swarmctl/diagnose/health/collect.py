@@ -48,7 +48,7 @@ def read_rollouts(client: Client) -> dict[str, RolloutReport]:
     return {report.service_id: codec.decode(RolloutReport, report) for report in response.reports}
 
 
-def with_answers(facts: ClusterFacts, nodes: Nodes) -> ClusterFacts:
+def with_answers(facts: ClusterFacts, nodes: Nodes, *, lists_routes: bool = False) -> ClusterFacts:
     """Query the status of all nodes, and return a copy of ``facts`` with their answers."""
     stall_answers = nodes.ask(Question(stalls=StallsQuestion()), timeout=STALLS_TIMEOUT)
     start = time.time_ns()
@@ -66,7 +66,7 @@ def with_answers(facts: ClusterFacts, nodes: Nodes) -> ClusterFacts:
         elif not answer.unasked and answer.node_id not in absent:
             errors[answer.node] = answer.error
 
-    question = Question(node=NodeQuestion())
+    question = Question(node=NodeQuestion(lists_routes=lists_routes))
     for answer in nodes.ask(question, timeout=QUICK_TIMEOUT):
         record(answer)
     responsive = [answer for answer in stall_answers if not answer.error]

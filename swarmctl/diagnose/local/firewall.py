@@ -107,10 +107,10 @@ def _judge_unreadable(filters: Sequence[Filter]) -> Iterator[Check]:
 def read_host() -> Host:
     from swarmctl.diagnose.local import netstate  # slow to import
 
-    state = netstate.dump("links", "addresses")
-    names = {link["index"]: link["ifname"] for link in state["links"]}
+    addresses = netstate.dump("addresses")["addresses"]
+    names = dict(socket.if_nameindex())
     host = Host(local=[_DEFAULT_OUTBOUND_POOL])
-    for entry in state["addresses"]:
+    for entry in addresses:
         name = names.get(entry["index"])
         if entry["family"] != socket.AF_INET or name is None or name == "lo":
             continue

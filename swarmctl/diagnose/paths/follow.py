@@ -10,7 +10,9 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from enum import Enum, auto
 from typing import Final
 
 from swarm.errors import SwarmError
@@ -40,9 +42,24 @@ PAUSES: Final = (0.05, 0.25, 1.0, 2.0)
 They outlast a neighbour lookup, so that no delayed packet arrives after the watch has ended.
 """
 
+MAX_WATCHED_PACKETS: Final = MAX_PACKETS // 2
+"""Maximum number of packets in a watched run. A node reads only so many trace events at a time."""
+
 _NOT_WATCHED: Final = "the path was not watched"
 
 _Key = tuple[str, Namespace]
+
+
+class _Detail(Enum):
+    """What is traced in a run. Its packets need the same, because a watch traces all of them."""
+
+    NONE = auto()
+    ARRIVALS = auto()
+    """Only the arrival in the routers that must be watched."""
+    HOOKS = auto()
+    """All hooks of the hops that must be watched."""
+    PATH = auto()
+    """All hooks of all hops."""
 
 
 def follow(nodes: Nodes, journeys: Sequence[Journey], *, is_thorough: bool) -> list[Outcome]:
@@ -51,25 +68,48 @@ def follow(nodes: Nodes, journeys: Sequence[Journey], *, is_thorough: bool) -> l
     Unless ``is_thorough``, only the hops that a packet requires are watched. That is quicker, but
     does not show where a packet ends.
     """
-    outcomes = []
-    for start in range(0, len(journeys), MAX_PACKETS):
-        run = _Run(nodes, journeys[start : start + MAX_PACKETS], is_thorough=is_thorough)
-        outcomes += run.outcomes()
-    return outcomes
+    groups: dict[_Detail, dict[int, Journey]] = {detail: {} for detail in _Detail}
+    for position, journey in enumerate(journeys):
+        groups[_Detail.PATH if is_thorough else _required_detail(journey)][position] = journey
+
+    def send(detail: _Detail) -> dict[int, Outcome]:
+        own = list(groups[detail].values())
+        size = MAX_PACKETS if detail is _Detail.NONE else MAX_WATCHED_PACKETS
+        outcomes = []
+        for start in range(0, len(own), size):
+            outcomes += _Run(nodes, own[start : start + size], detail).outcomes()
+        return dict(zip(groups[detail], outcomes, strict=True))
+
+    # Watched runs take turns, because a node has only a few watches for all commands.
+    with ThreadPoolExecutor(max_workers=1) as pool:
+        unwatched = pool.submit(send, _Detail.NONE)
+        watched = send(_Detail.PATH) | send(_Detail.HOOKS) | send(_Detail.ARRIVALS)
+    by_position = watched | unwatched.result()
+    return [by_position[position] for position in range(len(journeys))]
+
+
+def _required_detail(journey: Journey) -> _Detail:
+    if not journey.watched:
+        return _Detail.NONE
+    is_answered = journey.packet.protocol != "udp" and journey.hold is None
+    only_routers = all(hop.namespace.network_id for hop in journey.watched)
+    return _Detail.ARRIVALS if is_answered and only_routers else _Detail.HOOKS
 
 
 class _Run:
     """Packets that are sent at the same time."""
 
-    def __init__(self, nodes: Nodes, journeys: Sequence[Journey], *, is_thorough: bool) -> None:
+    def __init__(self, nodes: Nodes, journeys: Sequence[Journey], detail: _Detail) -> None:
         self._nodes = nodes
-        self._is_thorough = is_thorough
+        self._is_thorough = detail is _Detail.PATH
+        self._is_brief = detail is _Detail.ARRIVALS
         # The highest numbers are left out, because TCP acknowledges the next one.
         self._number = (1 + secrets.randbelow((1 << 32 - TOKEN_BITS) - 2)) << TOKEN_BITS
         self._journeys = {self._number + 2 * index: it for index, it in enumerate(journeys)}
         self._wanted = self._namespaces_to_watch()
         self._unwatched: dict[_Key, str] = {}
         self._sightings: dict[tuple[_Key, int, bool], Sighting] = {}
+        self._seen_tokens: set[int] = set()
         self._replies: dict[int, ReplyFacts] = {}
         self._unsent: dict[int, str] = {}
 
@@ -93,7 +133,9 @@ class _Run:
         for token, journey in self._journeys.items():
             for hop in journey.path if self._is_thorough else journey.watched:
                 on_node = wanted[hop.node_id]
-                watched = on_node.get(hop.namespace, WatchedNamespace(namespace=hop.namespace))
+                watched = on_node.get(hop.namespace) or WatchedNamespace(
+                    namespace=hop.namespace, is_brief=self._is_brief
+                )
                 if journey.steering and journey.steering[0] == hop:
                     backend = replace(journey.steering[1], token=token)
                     watched = replace(watched, steered=(*watched.steered, backend))
@@ -120,6 +162,7 @@ class _Run:
                 self._unwatched[answer.node_id, unwatched.namespace] = unwatched.error
             for seen in facts.sightings:
                 self._sightings[(answer.node_id, seen.namespace), seen.token, seen.is_reply] = seen
+                self._seen_tokens.add(seen.token)
 
     def _send(self) -> None:
         packets: dict[str, list[Packet]] = defaultdict(list)
@@ -150,9 +193,11 @@ class _Run:
         return next(reasons, "")
 
     def _is_under_way(self, token: int) -> bool:
+        journey = self._journeys[token]
+        if journey.packet.protocol != "udp" and not journey.is_held_locally:
+            return False
         outcome = self._outcome(token)
-        is_one_way = outcome.journey.packet.protocol == "udp" or outcome.journey.is_held_locally
-        if not is_one_way or outcome.untested or outcome.answer.error:
+        if outcome.untested or outcome.answer.error:
             return False
         has_ended = any(
             seen.drop or seen.is_held or seen.routing_fault or seen.hook == Hook.DELIVERED
@@ -163,11 +208,12 @@ class _Run:
     def _outcome(self, token: int) -> Outcome:
         journey = self._journeys[token]
         blind_spot = self._why_unwatched(journey.path) if self._is_thorough else _NOT_WATCHED
+        hops = journey.path if token in self._seen_tokens else ()
         return Outcome(
             journey=journey,
             answer=self._replies.get(token, ReplyFacts()),
-            there=_seen(self._sightings, journey.path, token, is_reply=False),
-            back=_seen(self._sightings, reversed(journey.path), token, is_reply=True),
+            there=_seen(self._sightings, hops, token, is_reply=False),
+            back=_seen(self._sightings, reversed(hops), token, is_reply=True),
             untested=self._unsent.get(token) or self._why_unwatched(journey.watched),
             blind_spot=blind_spot,
         )

@@ -202,8 +202,6 @@ class _Tester:
         planned = self._plan(survey, clients, subjects)
         wanted = [it for it in planned if subjects is None or it.subject in subjects]
         probes = [it for it in wanted if isinstance(it, Probe)]
-        # Watches cost more than packets, so keep them to as few runs as possible.
-        probes.sort(key=lambda probe: not probe.journey.watched)
         journeys = [probe.journey for probe in probes]
         outcomes = follow(self._nodes, journeys, is_thorough=subjects is not None)
         findings = [Finding(it) for it in wanted if isinstance(it, Result)]
@@ -223,9 +221,8 @@ class _Tester:
             yield from judge_task(task)
         tasks = [task for task in survey.tasks if not task.facts.error]
         yield from compare_replicas(tasks)
-        for task in tasks:  # Together, so that few runs have to read the hosts' firewalls.
-            yield from plan_outbound.plan_way_out(task)
         for task in tasks:
+            yield from plan_outbound.plan_way_out(task)
             yield from plan_published.plan_ports(task, survey.nodes)
         if subjects is not None:
             yield from plan_overlay.plan_overlay(clients, Coverage.ALL)

@@ -96,6 +96,17 @@ async def test_a_sighting_names_the_rule_that_rejects_a_packet(box):
     assert request.drop.startswith("the rule 'tcp dport 80 reject with tcp reset' in chain c")
 
 
+@pytest.mark.parametrize(("is_brief", "hook"), [(True, Hook.ARRIVED), (False, Hook.DELIVERED)])
+async def test_a_brief_watch_reports_only_the_arrival(box, is_brief, hook):
+    following = watches.Watches()
+    watched = WatchedNamespace(namespace=BOX, is_brief=is_brief)
+    await following.start(WatchQuestion(run=RUN, namespaces=(watched,)), {BOX: box}, "")
+    assert (await send(box, "tcp", "127.0.0.1", 80)).reply == Reply.REFUSED
+    sightings = (await following.read(RUN)).sightings
+    await following.stop(RUN)
+    assert [it.hook for it in sightings] == [hook, hook]
+
+
 async def test_watches_are_limited_and_end_by_themselves(box, monkeypatch):
     following = watches.Watches()
     for slot in range(watches.MAX_WATCHES):

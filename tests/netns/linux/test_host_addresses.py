@@ -8,6 +8,8 @@ import pytest
 from support.waiting import eventually
 
 from agent.dataplane.drivers.host_routes import describe_routes
+from agent.diagnostics import answers
+from swarm.reports.facts import NodeQuestion
 from swarmctl.diagnose.local.duplicates import check_duplicates
 
 NODES = {"192.0.2.1": "m1", "192.0.2.2": "w1", "198.51.100.1": "far", "2001:db8::1": "w2"}
@@ -44,3 +46,16 @@ def test_a_second_host_with_the_address_of_a_node_is_named(stranger) -> None:
 def test_a_default_route_adds_only_its_gateway(stranger) -> None:
     sh("ip route add default via 192.0.2.254; ip route add 10.0.1.0/24 via 192.0.2.253")
     assert describe_routes() == (("192.0.2.0/24", "~10.0.1.0/24"), ("192.0.2.253", "192.0.2.254"))
+
+
+async def test_routes_are_listed_on_request_and_within_limits(stranger, monkeypatch) -> None:
+    wanted = NodeQuestion(lists_routes=True)
+    sh("ip route add default via 192.0.2.254")
+    monkeypatch.setattr(answers, "ROUTES_SECONDS", 60)
+    assert await answers.list_routes(NodeQuestion()) == ((), ())
+    assert await answers.list_routes(wanted) == (("192.0.2.0/24",), ("192.0.2.254",))
+    route = "route add 10.0.$((i / 256)).$((i % 256)) dev eth0"
+    sh(f"for i in $(seq {answers.MAX_ITEMS}); do echo {route}; done | ip -batch -")
+    assert await answers.list_routes(wanted) == ((), ("192.0.2.254",))
+    monkeypatch.setattr(answers, "ROUTES_SECONDS", 0)
+    assert await answers.list_routes(wanted) == ((), ())
