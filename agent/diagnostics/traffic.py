@@ -125,6 +125,7 @@ class TrafficAnswers:
                         network=network.name,
                         age=time.monotonic() - last.time,
                         former_owner=departure.owner if departure else "",
+                        service=networks.dns.names.service_at(network.id, ip),
                     )
                     found[key].append(address)
         return found
@@ -133,7 +134,8 @@ class TrafficAnswers:
 def _unused(
     networks: Networks, attachments: Sequence[Attachment], addresses: Sequence[IPAddress]
 ) -> Iterator[tuple[IPAddress, LocalNetwork]]:
-    """Yield the addresses on a container's networks that no container, service or gateway has."""
+    """Yield the addresses on a container's networks that lead to no container or gateway."""
+    names = networks.dns.names
     for attachment in attachments:
         network = networks.local.by_id.get(attachment.network_id)
         if network is None or network.network.spec.ingress:
@@ -142,7 +144,11 @@ def _unused(
             subnet = network.overlay.subnet_of(ip)
             if subnet is None or ip == subnet.gateway or network.endpoints.member(ip):
                 continue
-            if not networks.dns.names.reverse([network.id], ip):
+            if names.service_at(network.id, ip):
+                is_used = ip in networks.local.balancer.vips(network.id)
+            else:
+                is_used = bool(names.reverse([network.id], ip))
+            if not is_used:
                 yield ip, network
 
 

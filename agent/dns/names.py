@@ -466,6 +466,12 @@ class NameTable:
                 return f"{name}.{network.domain}" if network.domain else name
         return None
 
+    def service_at(self, network_id: str, address: IPAddress) -> str:
+        """Return the lower-case name of the service with a virtual address, or an empty string."""
+        for network in self._visible([network_id]):
+            return next(iter(network.services.get(address, ())), "")
+        return ""
+
     def _visible(self, networks: Sequence[str]) -> Iterator[_Network]:
         for network_id in networks:
             network = self._served.get(network_id)

@@ -47,6 +47,7 @@ class UnusedAddress:
     network: str = ""
     age: float = 0.0
     former_owner: str = ""
+    service: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

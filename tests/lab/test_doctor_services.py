@@ -513,6 +513,25 @@ def test_a_client_that_keeps_a_name_and_an_address_which_have_left(site, extra):
 
 
 @release
+def test_a_client_of_a_service_without_tasks(site, extra):
+    options = ("-d", "--no-resolve-image", "--name=idle", "--network=blue", "--replicas=0")
+    site.docker("service", "create", *options, "--stop-signal=KILL", "busybox", *HTTPD)
+    site.create("needy", "--network=blue")
+
+    def use():
+        attempt(site, "needy", "wget", "-O-", "http://idle/")
+        return traffic(site, "needy")
+
+    assert_lines(
+        eventually(use, bool),
+        "*not-running: needy on w1 could not connect to idle (80/tcp): *has no replicas*",
+    )
+    site.docker("service", "scale", "-d", "idle=1")
+    await_running(site.cluster, "idle")
+    assert traffic(site, "needy") == []
+
+
+@release
 def test_a_dead_name_server_behind_dockers_own(site):
     engine = site.hosts.engines["w1"]
     site.cluster.network("sealed", "--internal")

@@ -26,6 +26,13 @@ from swarm.settings.local_data import is_sticky
 from swarmctl.warnings.policy import Finding
 
 
+def networks_of(service: Service) -> set[str]:
+    """Return the IDs of a service's networks, including the ingress network."""
+    attachments = service.spec.task.networks or service.spec.networks
+    virtual_ips = service.endpoint.virtual_ips if service.endpoint else ()
+    return {it.target for it in attachments} | {it.network_id for it in virtual_ips}
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connection:
     """A TCP connection attempt between two nodes. ``error`` is empty if it succeeded."""

@@ -20,7 +20,7 @@ from swarm.settings.routes import HostRoute, decode_routes, routes_of
 from swarm.specs import settings_of
 from swarm.util.ip import IPNetwork
 from swarmctl.diagnose.check import Check, note, warning
-from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts, networks_of
 from swarmctl.text import listed
 
 FAULT: Final = "hidden-address"
@@ -34,6 +34,9 @@ _ADDRESS: Final = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 """An IP address without a prefix length."""
+
+_PRIVATE: Final = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16")))
+"""The address ranges of RFC 1918."""
 
 
 class _Target(NamedTuple):
@@ -49,7 +52,7 @@ def judge_hidden_addresses(facts: ClusterFacts, service: str = "") -> Iterator[C
     users = defaultdict(list)
     for name, candidate in facts.services_by_name.items():
         if service in {"", name}:
-            for network_id in _networks_of(candidate):
+            for network_id in networks_of(candidate):
                 users[network_id].append(candidate)
     warnings: dict[str, Check] = {}
     notes: dict[str, Check] = {}
@@ -61,11 +64,28 @@ def judge_hidden_addresses(facts: ClusterFacts, service: str = "") -> Iterator[C
     yield from _limited(notes, 1)
 
 
-def _networks_of(service: Service) -> set[str]:
-    """Return the IDs of a service's networks, including the ingress network."""
-    attachments = service.spec.task.networks or service.spec.networks
-    virtual_ips = service.endpoint.virtual_ips if service.endpoint else ()
-    return {it.target for it in attachments} | {it.network_id for it in virtual_ips}
+def remedy_for_hidden(facts: ClusterFacts, network_name: str, address: str) -> str:
+    """Return the remedy if an unused address of a network is probably an outside host's, or ""."""
+    network = next((it for it in facts.networks if it.spec.annotations.name == network_name), None)
+    host = next(_parsed([address]), None)
+    if network is None or host is None:
+        return ""
+    services = [it for it in facts.services.values() if network.id in networks_of(it)]
+    subnets = _subnets_of(network)
+    is_hidden = (
+        not any(map(host.overlaps, _PRIVATE))
+        or host in dict(_named_addresses(facts, network, subnets, services))
+        or any(
+            target.route.overlaps(host) and any(map(target.route.rules_out, subnets))
+            for target in _outside_targets(facts)
+        )
+    )
+    return _remedy(network, services) if is_hidden else ""
+
+
+def _subnets_of(network: Network) -> list[IPNetwork]:
+    configs = network.ipam.configs if network.ipam else ()
+    return list(_parsed(config.subnet for config in configs))
 
 
 def _limited(checks: dict[str, Check], limit: int) -> list[Check]:
@@ -83,8 +103,7 @@ def _judge_network(
     services: Sequence[Service],
     targets: dict[_Target, set[str]],
 ) -> Iterator[Check]:
-    configs = network.ipam.configs if network.ipam else ()
-    subnets = list(_parsed(config.subnet for config in configs))
+    subnets = _subnets_of(network)
     hidden = [target for target in targets if any(map(target.route.overlaps, subnets))]
     named = _named_addresses(facts, network, subnets, services)
     if not (hidden or named):
@@ -93,11 +112,17 @@ def _judge_network(
         *(f"{_shown(address)} in the settings of {listed(names)}" for address, names in named),
         *(it.kind.format(_shown(it.route.target), listed(targets[it])) for it in hidden),
     ]
+    affected = [
+        subnet
+        for subnet in subnets
+        if any(it.route.overlaps(subnet) for it in hidden)
+        or any(address.overlaps(subnet) for address, _ in named)
+    ]
     name = network.spec.annotations.name
     clients = listed(service.spec.annotations.name for service in services) or "its containers"
     text = (
         f"network {name} overlaps {listed(causes)}, so {clients} cannot reach outside addresses in"
-        f" {listed(map(str, subnets))}"
+        f" {listed(map(str, affected))}"
     )
     is_likely = named or any(it.route.rules_out(subnet) for it in hidden for subnet in subnets)
     report = warning if is_likely and services else note

@@ -22,6 +22,7 @@ from swarm.settings.policy import STACK_LABEL
 from swarm.util.durations import SECOND
 from swarmctl.diagnose.check import Check, passed, unknown, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.hidden_addresses import remedy_for_hidden
 from swarmctl.diagnose.nodes import Answer
 from swarmctl.text import listed, printable
 
@@ -114,7 +115,7 @@ class _Judge:
             if client is None:
                 continue
             yield from filter(None, (self._unresolved(client, name) for name in failures.names))
-            yield from (_unused_address(client, address) for address in failures.addresses)
+            yield from filter(None, (self._unanswered(client, it) for it in failures.addresses))
             if failures.outage is not None:
                 yield _outage(client, failures.outage)
 
@@ -153,12 +154,11 @@ class _Judge:
         near = [owner for owner in owners if owner.network_id in client.network_ids]
         if near:
             service = self._facts.services_by_name.get(near[0].owner)
-            if service is None or self._facts.count_tasks(service) != (0, 0):
+            if service is None or not self._is_absent(service):
                 return None  # It resolves now, or its tasks are starting.
             owners = near[:1]
             fault = "not-running"
-            reason = f"{near[0].owner} is stopped or has no replicas"
-            fix = f"start {near[0].owner}, or scale it up"
+            reason, fix = self._explain_absence(near[0].owner)
         elif owners:
             stack = self._stack(client.name)
             own = [owner for owner in owners if stack and self._stack(owner.owner) == stack]
@@ -176,6 +176,32 @@ class _Judge:
         text = f"could not resolve {failed.name}: {reason}"
         servers = tuple(owner.owner for owner in owners)
         return _Finding(fault, client.name, text, fix, failed.age, servers)
+
+    def _unanswered(self, client: _Client, unused: UnusedAddress) -> _Finding | None:
+        """Explain a handshake to an address that leads nowhere, unless its service runs by now."""
+        if not unused.service:
+            return _unused_address(client, unused, self._facts)
+        names = (name for name in self._facts.services_by_name if name.lower() == unused.service)
+        name = next(names, unused.service)
+        service = self._facts.services_by_name.get(name)
+        if service is not None and self._facts.count_tasks(service)[0]:
+            return None
+        reason, fix = self._explain_absence(name)
+        text = f"could not connect to {name} ({unused.port}/tcp): {reason}"
+        return _Finding("not-running", client.name, text, fix, unused.age, (name,))
+
+    def _is_absent(self, service: Service) -> bool:
+        """Return whether a service has no running task, and none is simply about to start."""
+        running, wanted = self._facts.count_tasks(service)
+        has_errors = any(task.status.err for task in self._facts.tasks_of(service))
+        return not running and (not wanted or has_errors)
+
+    def _explain_absence(self, name: str) -> tuple[str, str]:
+        """Return the reason why a service without running tasks does not answer, and the remedy."""
+        service = self._facts.services_by_name.get(name)
+        if service is not None and self._facts.count_tasks(service) == (0, 0):
+            return f"{name} is stopped or has no replicas", f"start {name}, or scale it up"
+        return f"no task of {name} is running", f"see 'swarm service ps --no-trunc {name}'"
 
     def _advise_network(self, client: _Client, network: str) -> str:
         if not client.is_service:
@@ -256,7 +282,7 @@ def _outage(client: _Client, outage: NameServerOutage) -> _Finding:
     return _Finding("name-server", client.name, text, fix, outage.age)
 
 
-def _unused_address(client: _Client, unused: UnusedAddress) -> _Finding:
+def _unused_address(client: _Client, unused: UnusedAddress, facts: ClusterFacts) -> _Finding:
     former = f"; it belonged to {unused.former_owner}" if unused.former_owner else ""
     text = (
         f"could not connect to {unused.address} ({unused.port}/tcp): nothing on network"
@@ -267,4 +293,13 @@ def _unused_address(client: _Client, unused: UnusedAddress) -> _Finding:
         f"{restart if client.is_service else f'restart {client.name}'}, and configure it with a"
         " name that it resolves again (nginx needs 'resolver 127.0.0.11' and a variable)"
     )
+    if not unused.former_owner:
+        if remedy := remedy_for_hidden(facts, unused.network, unused.address):
+            text += ", and the network's subnet hides any outside host with it"
+            fix = remedy
+        else:
+            fix = (
+                f"if that is an outside host, {unused.network} needs another subnet. If it is a"
+                f" container's old address, {fix}"
+            )
     return _Finding("old-address", client.name, text, fix, unused.age, (unused.former_owner,))

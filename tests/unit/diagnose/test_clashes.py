@@ -15,7 +15,11 @@ from swarm.settings.policy import STACK_LABEL
 from swarm.settings.routes import ROUTES_LABEL
 from swarmctl.diagnose.health.aliases import judge_aliases
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts, Connection
-from swarmctl.diagnose.health.hidden_addresses import MAX_NETWORKS, judge_hidden_addresses
+from swarmctl.diagnose.health.hidden_addresses import (
+    MAX_NETWORKS,
+    judge_hidden_addresses,
+    remedy_for_hidden,
+)
 
 
 def network(name, *subnets, **settings):
@@ -116,6 +120,28 @@ def test_what_a_host_routes_elsewhere(answer, cause, is_note) -> None:
     assert hidden(APP, name="app", answers=answers) == [check]
     assert not hidden(APP, service("other"), name="other", answers=answers)
     assert hidden(answers=answers)[0].is_note
+
+
+def test_only_the_overlapping_subnet_is_named() -> None:
+    (check,) = hidden(APP, answers={"w1": NodeFacts(routes=("fd00:1::/48",))})
+    assert check.text.endswith("outside addresses in fd00:1::/64")
+    (check,) = hidden(service("app", "blue", env=["DB=10.0.1.50"]))
+    assert check.text.endswith("outside addresses in 10.0.1.0/24")
+
+
+@pytest.mark.parametrize(
+    ("route", "setting", "is_hidden"),
+    [
+        ("10.0.1.0/25", "", True),
+        ("10.0.1.128/25", "", False),
+        ("~10.0.0.0/8", "", False),
+        ("", "DB=10.0.1.50", True),
+    ],
+)
+def test_which_private_addresses_are_known_to_be_hidden(route, setting, is_hidden) -> None:
+    app = service("app", "blue", env=[setting])
+    facts = cluster(app, networks=[BLUE], answers={"w1": NodeFacts(routes=(route,))})
+    assert bool(remedy_for_hidden(facts, "blue", "10.0.1.50")) == is_hidden
 
 
 def test_the_label_counts_only_for_a_node_that_has_not_listed_its_routes() -> None:

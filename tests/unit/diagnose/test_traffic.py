@@ -21,6 +21,7 @@ from swarm.reports.traffic import (
     RefusedFlow,
     TrafficFacts,
     UnknownName,
+    UnusedAddress,
 )
 from swarm.settings.policy import STACK_LABEL, Identity, parse_allow, parse_outbound
 from swarm.util.durations import SECOND
@@ -57,7 +58,7 @@ def task(of=APP, state=TaskState.RUNNING, desired=TaskState.RUNNING, at=NOW):
     )
 
 
-def judge(traffic, services=(APP, DB), tasks=None, only="", others=()):
+def judge(traffic, services=(APP, DB), tasks=None, only="", others=(), **more):
     networks = [
         model.Network(id=name, spec=model.NetworkSpec(annotations=Annotations(name=name)))
         for name in ("front", "back", "side")
@@ -67,6 +68,7 @@ def judge(traffic, services=(APP, DB), tasks=None, only="", others=()):
         tasks=[task()] if tasks is None else tasks,
         networks=networks,
         now=NOW,
+        **more,
     )
     answers = [Answer(node_id="w1", node="w1", facts=Facts(traffic=traffic)), *others]
     return list(judge_traffic(answers, facts, only))
@@ -127,6 +129,57 @@ def test_a_dependency_that_has_left_or_has_no_replicas():
     assert faults(judge(lookups("db"), (APP, service("db", "front", replicas=0)))) == [
         "not-running"
     ]
+
+
+def test_the_name_of_a_service_whose_tasks_cannot_start():
+    db = service("db", "front")
+    stuck = model.Task(service_id="db", status=model.TaskStatus(err="no suitable node"))
+    (check,) = judge(lookups("db"), (APP, db), [task(), stuck])
+    assert "could not resolve db: no task of db is running" in check.text
+
+
+def handshake(**fields):
+    return lookups(addresses=(UnusedAddress(port=80, network="front", **fields),))
+
+
+@pytest.mark.parametrize(
+    ("services", "reason"),
+    [
+        ((APP, service("db", "front", replicas=0)), "db is stopped or has no replicas"),
+        ((APP, service("db", "front")), "no task of db is running"),
+        ((), "no task of db is running"),
+    ],
+)
+def test_the_virtual_address_of_a_service_without_tasks(services, reason):
+    for only in ("app", "db"):
+        (check,) = judge(handshake(address="10.0.1.9", service="db"), services, only=only)
+        assert check.text.startswith(f"app on w1 could not connect to db (80/tcp): {reason}")
+        assert check.fault == "not-running"
+
+
+def test_a_service_is_found_by_its_lower_case_name():
+    assert faults(judge(handshake(service="db"), (APP, service("DB", "front")), only="DB"))
+
+
+def test_a_service_that_runs_by_now_is_no_fault():
+    db = service("db", "front")
+    running = replace(task(db), node_id="W1")
+    nodes = {"w1": model.Node(id="W1", status=model.NodeStatus(state=model.NodeState.READY))}
+    for traffic in (handshake(address="10.0.1.9", service="db"), lookups("db")):
+        assert not faults(judge(traffic, (APP, db), [running], nodes=nodes))
+
+
+@pytest.mark.parametrize(
+    ("fields", "fix"),
+    [
+        ({"address": "198.51.100.7"}, "if containers need those addresses, create a network"),
+        ({"address": "10.0.1.7"}, "if that is an outside host, front needs another subnet. If"),
+        ({"address": "198.51.100.7", "former_owner": "db"}, "run 'swarm service update --force"),
+    ],
+)
+def test_an_unused_address_may_be_that_of_an_outside_host(fields, fix):
+    (check,) = judge(handshake(**fields))
+    assert check.fix.startswith(fix)
 
 
 def test_an_ended_client_counts_only_if_it_will_fail_again():

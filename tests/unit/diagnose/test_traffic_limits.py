@@ -16,7 +16,7 @@ from agent.diagnostics.traffic import (
     TrafficAnswers,
 )
 from agent.diagnostics.unused_addresses import Handshake
-from agent.dns.names import NameTable
+from agent.dns.names import NameRecord, NameTable
 from agent.gossip.records import EndpointRecord
 from swarm.reports.traffic import ContainerFailures, TrafficFacts, TrafficQuestion, UnknownName
 
@@ -30,6 +30,7 @@ class Node:
         self.answers = TrafficAnswers()
         self.handshakes: list[Handshake] = []
         self.lookups: dict[str, ContainerFailures] = {}
+        self.vips: set[object] = set()
         self.rows: dict[str, SimpleNamespace] = {}
         network = SimpleNamespace(
             id="n1",
@@ -50,7 +51,9 @@ class Node:
         self.networks = SimpleNamespace(
             attachments=lambda: [attachment],
             in_use=lambda: [network],
-            local=SimpleNamespace(by_id={"n1": network}),
+            local=SimpleNamespace(
+                by_id={"n1": network}, balancer=SimpleNamespace(vips=lambda _: self.vips)
+            ),
             dns=SimpleNamespace(failures=lambda: self.lookups, names=NameTable()),
         )
 
@@ -100,3 +103,17 @@ async def test_only_the_latest_connection_tests_excuse_a_handshake(node) -> None
         async with node.answers.testing(node.networks, None, "c2"):
             pass
     assert (await node.answer()).containers
+
+
+async def test_a_virtual_address_counts_only_while_it_has_no_backends(node) -> None:
+    address = SUBNET.cidr[2]
+    record = NameRecord(
+        name="", addresses=(), service_name="Db", service_id="s1", virtual_ips=(address,)
+    )
+    node.networks.dns.names.set_network("n1", "blue")
+    node.networks.dns.names.put("n1", "s1", record)
+    node.handshakes = [Handshake(0, address, 80)]
+    (client,) = (await node.answer()).containers
+    assert [it.service for it in client.addresses] == ["db"]
+    node.vips.add(address)
+    assert not (await node.answer()).containers
