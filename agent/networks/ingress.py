@@ -11,16 +11,21 @@ import asyncio
 import ipaddress
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
+from typing import Final
 
 import structlog
 
 from agent.gossip.records import PEER_TABLE
+from agent.lifecycle.supervision import RetryLoop
 from agent.networks.announcements import Entries
 from agent.networks.network import LocalNetwork
 from agent.ports.mesh import RoutingMesh
 from swarm.errors import SwarmError
 from swarm.model import Network, NetworkAttachment, Node
 from swarm.util.ip import IPAddress
+
+RETRY_DELAY: Final = 5.0
+"""Seconds between attempts to join the ingress network."""
 
 log = structlog.get_logger(component="networks")
 
@@ -32,7 +37,7 @@ class Ingress:
 
     Attributes:
         node: this node's object as last received from a manager.
-        error: the error from the last attempt to join or leave, or empty.
+        updates: has the error of the last attempt to join or leave, until one succeeds.
     """
 
     def __init__(
@@ -49,7 +54,7 @@ class Ingress:
         self._joined: NetworkAttachment | None = None
         self._announced_on = ""
         self.node = node
-        self.error = ""
+        self.updates = RetryLoop("published ports", "ingress.failed", RETRY_DELAY)
 
     @property
     def assigned(self) -> NetworkAttachment | None:
@@ -67,22 +72,28 @@ class Ingress:
             return []
         return [(assigned.network.id, ipaddress.ip_interface(ip).ip) for ip in assigned.addresses]
 
+    async def run(self) -> None:
+        """Repeat a failed :meth:`update` until cancelled."""
+        await self.updates.wait()
+        await self.updates.run(self.update)
+
     async def update(self) -> None:
         """Join, leave or switch the ingress network to match the node object."""
         async with self._lock:
             old = self._joined
             new = self.assigned
-            if old and new and (old.network.id, old.addresses) == (new.network.id, new.addresses):
+            is_same = (
+                old and new and (old.network.id, old.addresses) == (new.network.id, new.addresses)
+            )
+            if is_same and self._announced_on:
                 return
-            self.error = ""
             try:
                 if old is not None:
                     await self._leave(old)
                 if new is not None:
                     await self._join(new)
             except SwarmError as error:
-                self.error = f"published ports: {error}"
-                log.warning("ingress.failed", reason=str(error))
+                self.updates.failed(error)
 
     async def _join(self, assigned: NetworkAttachment) -> None:
         async with self._use(assigned.network) as network:

@@ -120,7 +120,7 @@ class LocalNetworks:
         for network_id, reason in self._unrestored.items():
             if network_id not in self._dataplane.intact_networks:
                 yield f"network {self.by_id[network_id].name} could not be restored: {reason}"
-        yield self.ingress.error
+        yield self.ingress.updates.error
         yield self._removals.error
         for part in (self.mesh, self.balancer, self.policy, self._routes, self.exchange, self):
             yield part.updates.error
@@ -134,6 +134,7 @@ class LocalNetworks:
         """Pass remote endpoints and routes on to the data plane until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._routes.run())
+            group.create_task(self.ingress.run())
             group.create_task(self._removals.run(self._retry_removals))
             group.create_task(self.exchange.updates.run(self.exchange.check_absent_nodes))
             await self.updates.run(self._update_all_remote)
