@@ -52,9 +52,9 @@ from swarmctl.diagnose.health.compat_problems import (
 from swarmctl.diagnose.health.connection_tests import ConnectionTests
 from swarmctl.diagnose.health.hidden_addresses import judge_hidden_addresses
 from swarmctl.diagnose.health.images import check_images
-from swarmctl.diagnose.health.lossy_paths import judge_paths_of
 from swarmctl.diagnose.health.members import judge_engine, judge_problem, judge_stalls
-from swarmctl.diagnose.health.other_hosts import judge_other_hosts
+from swarmctl.diagnose.health.one_service import judge_agents_of, judge_paths_of
+from swarmctl.diagnose.health.other_hosts import judge_other_hosts, merge_repeated
 from swarmctl.diagnose.health.proxies import check_traefik
 from swarmctl.diagnose.health.services import judge_services
 from swarmctl.diagnose.health.traffic import judge_traffic
@@ -115,8 +115,7 @@ def examine(
         on_host = pool.submit(list, check_host(state_dir, daemon_runs=True, vxlan_port=port))
         others = list(_examine_daemon(client, info, progress))
         host_checks: list[Check] = on_host.result()
-    yield from host_checks
-    yield from _without_repetition(others, host_checks)
+    yield from merge_repeated(host_checks, _without_repetition(others, host_checks))
 
 
 def examine_service(
@@ -148,6 +147,7 @@ def examine_service(
     traffic = judge_traffic(_ask_about_traffic(nodes, facts), facts, name)
     if service is not None:
         yield from judge_services(replace(facts, services={service.id: service}))
+        yield from judge_agents_of(facts, service)
         yield from judge_aliases(facts, name)
         yield from judge_hidden_addresses(facts, name)
         running, wanted = facts.count_tasks(service)

@@ -1,13 +1,15 @@
-"""Reports aliases that several stacks use on one network. This module does no I/O."""
+"""Reports names that unrelated services share on one network. This module does no I/O."""
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import Final
 
 from swarm.api import codec
 from swarm.model import Service
+from swarm.specs import settings_of
 from swarmctl.diagnose.check import Check, note, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.text import listed
@@ -17,9 +19,10 @@ FAULT: Final = "shared-alias"
 
 
 def judge_aliases(facts: ClusterFacts, service: str = "") -> Iterator[Check]:
-    """Yield at most one check for each network, about all services or the one with this name.
+    """Yield at most two checks for each network, about all services or the one with this name.
 
-    It is a warning if a stack's own clients can be misled, and advice if only others can.
+    It is a warning if a stack's own clients can be misled, or if an alias is the full name of an
+    unrelated service. Other names that stacks share get advice.
     """
     networks = {network.id: codec.encode(network.spec) for network in facts.networks}
     shared = SharedNames((codec.encode(it.spec) for it in facts.services.values()), networks)
@@ -29,12 +32,22 @@ def judge_aliases(facts: ClusterFacts, service: str = "") -> Iterator[Check]:
         if wrong.other in serving and service in {"", wrong.client, wrong.meant, wrong.other}:
             misleading[wrong.network].append(wrong)
     ambiguous: dict[str, dict[str, list[str]]] = defaultdict(dict)
+    taken: dict[str, dict[str, list[str]]] = defaultdict(dict)
+    explained = {(it.network, it.name) for answers in misleading.values() for it in answers}
+    subject = facts.services_by_name.get(service)
+    words = _words_of(subject) if subject else set()
     for (network, name), owners in sorted(shared.owners.items()):
         active = [owner for owner in owners if owner in serving]
-        is_concerned = not service or network in shared.names[service]
-        if is_concerned and len({shared.stacks[owner] for owner in active}) > 1:
+        is_client = name in words and network in shared.names[service]
+        if (network, name) in explained or (service and service not in owners and not is_client):
+            continue
+        holder = next((owner for owner in active if owner.lower() == name), "")
+        if holder and (rivals := [it for it in active if not _are_related(shared, holder, it)]):
+            taken[network][holder] = rivals
+        elif len({shared.stacks[owner] for owner in active}) > 1:
             ambiguous[network][name] = active
     yield from map(_judge_misleading, misleading.values())
+    yield from (_judge_taken(network, rivals) for network, rivals in taken.items())
     for network, names in ambiguous.items():
         if network not in misleading:
             yield _judge_ambiguous(network, names, service)
@@ -45,6 +58,33 @@ def _holds_names(service: Service) -> bool:
     replicated = service.spec.replicated
     is_idle = replicated is not None and not replicated.replicas
     return not (service.stopped or is_idle or service.job_status)
+
+
+def _words_of(service: Service) -> set[str]:
+    """Return the words in a service's settings, which include the names that it is told to use."""
+    return set(re.findall(r"[\w-]+", settings_of(service.spec.task).lower()))
+
+
+def _are_related(shared: SharedNames, service: str, other: str) -> bool:
+    """Return whether another service is in a service's stack, or a variant such as web-canary."""
+    stack = shared.stacks[service]
+    is_variant = other == service or other.startswith(f"{service}-")
+    return shared.stacks[other] == stack and (bool(stack) or is_variant)
+
+
+def _judge_taken(network: str, rivals: dict[str, list[str]]) -> Check:
+    name, *others = rivals
+    text = (
+        f"on network {network}, the name of service {name} is also an alias of"
+        f" {listed(rivals[name])}, so its clients can reach the wrong service"
+    )
+    if others:
+        text += f"; likewise {listed(others)}"
+    fix = (
+        f"remove that alias, or rename {name}. If they are meant to share their clients, give them"
+        " a common alias that is no service's name"
+    )
+    return warning("aliases", text, fix, FAULT)
 
 
 def _judge_misleading(answers: Collection[WrongAnswer]) -> Check:

@@ -29,9 +29,9 @@ from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.health.compat_checks import judge_confinement
 from swarmctl.diagnose.health.compat_problems import fast_path_problem, host_problems
 from swarmctl.diagnose.health.hidden_addresses import judge_hidden_addresses
-from swarmctl.diagnose.health.lossy_paths import judge_lossy_paths
 from swarmctl.diagnose.health.members import judge_managers, judge_nodes, judge_stalls
 from swarmctl.diagnose.health.policy_findings import judge_specs
+from swarmctl.diagnose.health.service_paths import judge_lossy_paths
 from swarmctl.diagnose.health.services import all_is_well, judge_services
 from swarmctl.diagnose.health.subnets import judge_subnets
 from swarmctl.diagnose.paths.avoidance import judge_avoidance
@@ -71,7 +71,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     elif facts.nodes:
         yield from _or_passed(judge_nodes(facts), "nodes", f"{_count(facts.nodes)} ready")
         yield judge_managers(facts)
-    facts = _without_cut_off_nodes(facts)
+    facts = without_cut_off_nodes(facts)
     count = _count(facts.answers)
     versions = Counter(answer.version for answer in facts.answers.values())
     has_all = facts.nodes and len(facts.probes) >= len(facts.answers) * (len(facts.answers) - 1)
@@ -88,7 +88,11 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
             "ports",
             f"{_manager_ports(facts)} is open on managers, and TCP 7946 on all nodes",
         ),
-        (_judge_tunnels(facts), "tunnels", f"full-size packets pass between {tested}"),
+        (
+            chain(judge_lossy_paths(facts), judge_tunnels(facts)),
+            "tunnels",
+            f"full-size packets pass between {tested}",
+        ),
     ):
         if facts.answers or facts.errors:
             yield from list(problems) or [_summary(facts, name, text)]
@@ -111,7 +115,7 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     yield from judge_specs(facts)
 
 
-def _without_cut_off_nodes(facts: ClusterFacts) -> ClusterFacts:
+def without_cut_off_nodes(facts: ClusterFacts) -> ClusterFacts:
     """Return the facts without the test results of unready nodes and nodes with known problems.
 
     A problem such as NAT would otherwise be reported again as closed ports.
@@ -159,9 +163,11 @@ def _judge_errors(facts: ClusterFacts) -> Iterator[Check]:
         yield failed("agents", f"{name}: {error}", fix)
     for name, answer in facts.answers.items():
         if answer.error:
-            yield failed(
-                "agents", f"{name}: {answer.error}", f"see 'journalctl -u swarm' on {name}"
-            )
+            yield judge_agent_error(name, answer.error)
+
+
+def judge_agent_error(node: str, error: str) -> Check:
+    return failed("agents", f"{node}: {error}", f"see 'journalctl -u swarm' on {node}")
 
 
 def _judge_versions(versions: Counter[str]) -> Iterator[Check]:
@@ -323,8 +329,8 @@ def _judge_connections(facts: ClusterFacts) -> Iterator[Check]:
             )
 
 
-def _judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
-    yield from judge_lossy_paths(facts)
+def judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
+    """Report the tunnels that are blocked, or that lose large packets or damage checksums."""
     drops = {pair: probe.drops for pair, probe in facts.probes.items() if not probe.answered}
     examples = {}  # One for each node and kind of fault.
     for (source, target), probe in facts.probes.items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from swarm.reports.facts import HostCheck
 from swarmctl.diagnose.check import Check, Status, passed, unknown
@@ -38,3 +39,19 @@ def judge_other_hosts(answers: Iterable[Answer]) -> Iterator[Check]:
         )
     for reason, names in errors.items():
         yield unknown("hosts", f"not checked: {listed(names)}: {reason}")
+
+
+def merge_repeated(own: Iterable[Check], others: Iterable[Check]) -> Iterator[Check]:
+    """Yield this host's checks and then the others, with one line for a finding that both have."""
+    rest = list(others)
+    for check in own:
+        for other in rest:
+            place, _, text = other.text.partition(": ")
+            same = replace(check, text=other.text, fix=check.fix and f"{place}: {check.fix}")
+            if place.startswith("on ") and text == check.text and other == same:
+                rest.remove(other)
+                yield replace(check, text=f"{text}; likewise {place}")
+                break
+        else:
+            yield check
+    yield from rest

@@ -37,6 +37,11 @@ MAX_DELAY: Final = 120 * SECOND
 
 _WORTH_NAMING: Final = OBSTACLES | {WaitCause.RESTART_DELAY, WaitCause.EXTERNAL_SCHEDULER}
 
+_CHANGES: Final = {
+    UpdateState.UPDATING: " while it is being updated",
+    UpdateState.ROLLBACK_STARTED: " while it is being rolled back",
+}
+
 
 def judge_services(facts: ClusterFacts) -> Iterator[Check]:
     """Report problems of services. They are never failures, because the cluster itself works."""
@@ -82,7 +87,10 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
                 f"{name} has {running} of {wanted} tasks that are known to run,"
                 f" and may still be running on {listed(hosts)}"
             )
-        yield _judge_missing(facts, service, text)
+        change = _CHANGES.get(update.state, "") if update else ""
+        check = _judge_missing(facts, service, text + change)
+        has_errors = any(task.status.err for task in facts.tasks_of(service))
+        yield replace(check, is_note=bool(change and running and not hosts and not has_errors))
         if not running:
             yield from _judge_discovery(facts, service)
     report = facts.rollouts.get(service.id)

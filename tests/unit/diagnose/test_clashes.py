@@ -83,12 +83,49 @@ def test_many_projects_behind_one_proxy_get_one_line() -> None:
     (check,) = judge_aliases(facts)
     assert check.is_note
     assert "the name web leads to any of s0_web, s1_web" in check.text
-    assert list(judge_aliases(facts, "traefik")) == [check]
+    assert list(judge_aliases(facts, "s1_web")) == [check]
+    assert not list(judge_aliases(facts, "traefik"))
+    for place, checks in (("proxy", [check]), ("s1", [])):
+        client = service("nginx", place, env=["UPSTREAM=http://web:80"])
+        assert list(judge_aliases(cluster(*webs, client), "nginx")) == checks
     assert not list(judge_aliases(facts, "s1_db"))
     apis = [service(f"s{number}_api", "proxy", f"s{number}") for number in range(50)]
     (check,) = judge_aliases(cluster(*webs, *apis))
     assert not check.is_note
     assert "likewise" in check.text
+
+
+def with_alias(name, alias):
+    plain = service(name)
+    networks = (model.NetworkAttachmentConfig(target="blue", aliases=(alias,)),)
+    return replace(
+        plain, spec=replace(plain.spec, task=replace(plain.spec.task, networks=networks))
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "rival", "warns"),
+    [
+        ("web", "other", True),
+        ("Web", "web2", True),
+        ("web", "shop_web", True),
+        ("shop_web", "other", True),
+        ("shop_web", "shop_next", False),
+        ("web", "web-canary", False),
+    ],
+)
+def test_an_alias_that_is_the_name_of_another_service(name, rival, warns) -> None:
+    facts = cluster(service(name, "blue"), with_alias(rival, name), service("aside", "blue"))
+    checks = list(judge_aliases(facts))
+    assert [check.is_note for check in checks] == [False] * warns
+    for check in checks:
+        assert f"the name of service {name} is also an alias of {rival}," in check.text
+    assert list(judge_aliases(facts, name)) == list(judge_aliases(facts, rival)) == checks
+    assert not list(judge_aliases(facts, "aside"))
+
+
+def test_a_common_alias_is_deliberate() -> None:
+    assert not list(judge_aliases(cluster(with_alias("old", "web"), with_alias("new", "web"))))
 
 
 BLUE = network("blue", "10.0.1.0/24", "fd00:1::/64")

@@ -25,7 +25,7 @@ from swarm.reports.facts import EndpointFacts, NodeFacts, ProbeFacts
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.health.cluster import judge_cluster
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
-from swarmctl.diagnose.health.lossy_paths import judge_paths_of
+from swarmctl.diagnose.health.one_service import judge_paths_of
 from swarmctl.diagnose.paths.loss import judge_loss, judge_uncounted
 from swarmctl.diagnose.paths.names import Located
 from swarmctl.diagnose.paths.path import Path, judge_tunnel
@@ -192,6 +192,17 @@ def test_a_node_with_several_lossy_paths_is_one_finding():
 @pytest.mark.parametrize(("service", "count"), [("db", 1), ("site", 1), ("aside", 0)])
 def test_a_service_fails_only_if_it_uses_the_path(service, count):
     assert [check.status for check in judge_paths_of(FACTS, service)] == [Status.FAILED] * count
+
+
+@pytest.mark.parametrize("fault", [replace(probe(), mtu=1398, device_mtu=1500), ProbeFacts()])
+def test_a_service_is_shown_the_other_faults_of_its_tunnels(fault):
+    facts = replace(FACTS, probes={("b", "a"): fault})
+    (check,) = (check for check in judge_cluster(facts) if check.name == "tunnels")
+    assert check.status is not Status.OK
+    assert list(judge_paths_of(facts, "db")) == [check]
+    assert not list(judge_paths_of(facts, "aside"))
+    (on_worker,) = judge_paths_of(replace(facts, nodes={}), "db")
+    assert on_worker == replace(check, status=Status.WARNING)
 
 
 def test_paths_between_earlier_releases_are_marked_as_not_measured():

@@ -1,15 +1,15 @@
-"""Relates the packet loss between nodes to their services. This module does no I/O."""
+"""Relates the paths between nodes to their services. This module does no I/O."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import replace
 from itertools import permutations
 
-from swarmctl.diagnose.check import Check, Status
+from swarm.reports.facts import ProbeFacts
+from swarmctl.diagnose.check import Check
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
-from swarmctl.diagnose.paths.loss import Pair, judge_loss, judge_uncounted
+from swarmctl.diagnose.paths.loss import Pair, judge_loss
 
 
 class _Users:
@@ -40,17 +40,9 @@ def judge_lossy_paths(facts: ClusterFacts) -> Iterator[Check]:
         yield from judge_loss(facts.probes, _Users(facts).of)
 
 
-def judge_paths_of(facts: ClusterFacts, service: str) -> Iterator[Check]:
-    """Yield the loss on the paths that a service or its clients can use.
-
-    A worker does not know which those are, so it warns of all its paths.
-    """
-    if not facts.nodes:
-        yield from (replace(check, status=Status.WARNING) for check in judge_loss(facts.probes))
-        return
+def probes_of(facts: ClusterFacts, service: str) -> dict[tuple[str, str], ProbeFacts]:
+    """Return the probes of the paths that a service or its clients can use."""
     users = _Users(facts)
-    probes = {
+    return {
         ends: probe for ends, probe in facts.probes.items() if service in users.of(frozenset(ends))
     }
-    yield from judge_loss(probes, lambda _: [service])
-    yield from judge_uncounted(probes)
