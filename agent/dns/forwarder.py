@@ -40,6 +40,8 @@ MAX_MISSES: Final = 3
 
 A miss is a query that only a later server answered.
 """
+REPORTED_MISSES: Final = 2
+"""Number of consecutive misses that the doctor reports. One lookup often has two queries."""
 PENALTY: Final = 30.0
 """Seconds for which an upstream server is considered down, unless it answers again.
 
@@ -181,9 +183,9 @@ class Forwarder:
         return misses >= MAX_MISSES and self._clock() < last + PENALTY
 
     def last_miss(self, upstream: Upstream) -> float | None:
-        """Return when a server that is down has last missed a query, or None if it is not down."""
+        """Return when a server has last missed a query, if it has missed several in a row."""
         misses, last = self._misses.get(upstream, (0, 0.0))
-        return last if misses >= MAX_MISSES else None
+        return last if misses >= REPORTED_MISSES else None
 
     def _note_miss(self, upstream: Upstream) -> None:
         misses, _ = self._misses.pop(upstream, (0, 0.0))

@@ -139,7 +139,7 @@ async def test_a_dead_server_before_a_working_one_is_named(netns):
         closed.bind(("127.0.0.2", 0))
         dead = f"127.0.0.2:{closed.getsockname()[1]}"
     async with container(netns, dead) as client:
-        for number in range(forwarder.MAX_MISSES):
+        for number in range(forwarder.REPORTED_MISSES):
             assert client.server.outage() is None
             await client.ask(f"www{number}.test")
         outage = client.server.outage()
