@@ -124,6 +124,11 @@ def test_an_alias_that_is_the_name_of_another_service(name, rival, warns) -> Non
     assert not list(judge_aliases(facts, "aside"))
 
 
+def test_a_name_is_reported_once() -> None:
+    (check,) = judge_aliases(cluster(*SHOP, service("db", "shop")))
+    assert check.text.startswith("if shop_app connects to db")
+
+
 def test_a_common_alias_is_deliberate() -> None:
     assert not list(judge_aliases(cluster(with_alias("old", "web"), with_alias("new", "web"))))
 

@@ -79,10 +79,19 @@ def test_an_ordinary_update_is_no_warning(tasks, is_note):
     assert not check.is_note
 
 
+def test_an_update_does_not_excuse_a_node_that_is_down():
+    updating = replace(WEB, update_status=model.UpdateStatus(state=model.UpdateState.UPDATING))
+    down = model.Node(id="w2", status=model.NodeStatus(state=model.NodeState.DOWN))
+    tasks = [TASK, replace(TASK, node_id="w2")]
+    nodes = {**FACTS.nodes, "w2": down}
+    (check,) = judge_services(replace(FACTS, services={"web": updating}, tasks=tasks, nodes=nodes))
+    assert not check.is_note
+
+
 def test_a_finding_of_this_host_and_others_is_one_line():
     own = note("clock", "not synchronised: bad", "install")
     same = HostCheck(name="clock", status="warning", text=own.text, fix="install", is_note=True)
-    findings = {"w1": same, "w2": same, "w3": replace(same, fix="use dnf")}
+    findings = {"w3": replace(same, fix="use dnf"), "w1": same, "w2": same}
     others = judge_other_hosts(
         Answer(node_id=name, node=name, facts=Facts(host_checks=(finding,)))
         for name, finding in findings.items()
