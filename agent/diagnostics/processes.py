@@ -101,6 +101,17 @@ def stopped_servers(pids: Sequence[int], inodes: Collection[str]) -> tuple[str, 
     return tuple(sorted({name for inode, name in socket_owners(stopped) if inode in unserved}))
 
 
+def cpu_milliseconds(pids: Iterable[int], inodes: Collection[str]) -> int:
+    """Return the processor time of those processes that have one of the sockets."""
+    ticks = 0
+    for pid in pids:
+        if any(inode in inodes for inode, _ in socket_owners([pid])):
+            with contextlib.suppress(OSError):
+                fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()
+                ticks += sum(map(int, fields[11:13]))  # utime and stime
+    return ticks * 1000 // os.sysconf("SC_CLK_TCK")
+
+
 def oldest(pids: Sequence[int]) -> int:
     """Return the process that has started first, or 0. It need not have the lowest ID."""
 

@@ -25,6 +25,7 @@ from agent.diagnostics.task_interior import (
     look_inside,
     with_name_servers,
 )
+from agent.diagnostics.uplinks import examine_default_route
 from agent.engines.host import HostEngine
 from agent.networks import Attachment, Networks, Stage
 from agent.networks.network import is_overlay
@@ -109,7 +110,13 @@ async def survey(
         tasks = [interior.facts for interior in complete]
     else:
         tasks = await asyncio.gather(*map(_with_lookup, complete))
+    default_route = None
+    if question.tests_gateway:
+        default_route = await asyncio.to_thread(examine_default_route, addresses)
+    specs = (network.network.spec for network in local.in_use())
     return SurveyFacts(
+        default_route=default_route,
+        has_endpoints=any(not spec.ingress and not spec.internal for spec in specs),
         tasks=tuple(sorted(tasks, key=lambda task: (task.name, task.id))),
         task_count=len(matching),
         addresses=addresses,
@@ -287,7 +294,7 @@ def _on_host_network(port: PublishedPortFacts) -> PublishedPortFacts:
 
 
 def _way_out(networks: Networks, task: Task, attachments: Iterable[Attachment]) -> WayOut:
-    """Return whether a task should have a way out that may be tested."""
+    """Return whether a task should have an outbound path that may be tested."""
     nowhere: IPAddress = ip_address(NOWHERE)
     for attachment in attachments:
         if networks.local.policy.explain_outbound(

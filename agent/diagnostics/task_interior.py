@@ -10,13 +10,19 @@ from ipaddress import ip_address
 from typing import Final
 
 from agent.diagnostics import listeners
-from agent.diagnostics.processes import Processes, name_servers_of, oldest, stopped_servers
+from agent.diagnostics.processes import (
+    Processes,
+    cpu_milliseconds,
+    name_servers_of,
+    oldest,
+    stopped_servers,
+)
 from agent.dns.redirect import ADDRESS as NAME_SERVER
 from agent.linux.rtnetlink import RouteSocket
 from agent.linux.sockets import Listener
 from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
-from swarm.reports.facts import TaskEndpointFacts, TaskFacts, WayOut
+from swarm.reports.facts import QueueFacts, TaskEndpointFacts, TaskFacts, WayOut
 from swarm.reports.packets import NOWHERE
 from swarm.util.ip import IPAddress
 
@@ -66,6 +72,7 @@ def look_inside(
         task,
         endpoints=tuple(_with_present(it, present, interior.bridged) for it in task.endpoints),
         addresses=tuple(sorted(present)) if len(present) <= MAX_TASK_ADDRESSES else (),
+        queues=tuple(_with_cpu_time(queue, listening, pids) for queue in task.queues),
         stopped_servers=stopped_servers(pids, {sock.inode for sock in listening}),
     )
     return replace(interior, facts=task, pid=oldest(pids))
@@ -78,6 +85,15 @@ def _with_servers(task: TaskFacts, listening: Collection[Listener]) -> TaskFacts
     if not task.is_on_host:
         own += (sock for sock in listening if (sock.protocol, sock.port) not in targets)
     return replace(task, listeners=listeners.describe(own, {}), queues=listeners.queues(own))
+
+
+def _with_cpu_time(
+    queue: QueueFacts, listening: Collection[Listener], pids: Collection[int]
+) -> QueueFacts:
+    if queue.protocol != "tcp":
+        return queue
+    inodes = {sock.inode for sock in listening if (sock.protocol, sock.port) == ("tcp", queue.port)}
+    return replace(queue, cpu_milliseconds=cpu_milliseconds(pids, inodes))
 
 
 def with_name_servers(interior: Interior) -> Interior:

@@ -1,6 +1,7 @@
-"""Examines what would follow a test packet that was held before it left the host. All calls block.
+"""Examines the host's default route, and what would follow a test packet that was held on it.
 
-Only ARP requests are sent. The firewall's verdict on a reply is predicted from its rules.
+All calls block. Only ARP requests are sent. The firewall's verdict on a reply is predicted from
+its rules.
 
 Source: RFC 826 (ARP).
 """
@@ -13,6 +14,7 @@ import struct
 import time
 from collections.abc import Iterable
 from functools import cached_property
+from ipaddress import ip_address
 from typing import Final
 
 from agent.dataplane.drivers.nftrace import TracedPacket
@@ -20,7 +22,8 @@ from agent.linux.rtnetlink import NUD_PERMANENT, RouteSocket
 from swarm.errors import SwarmError
 from swarm.linux.firewall import ACCEPT, DROP, UNKNOWN, Filter, Packet
 from swarm.linux.firewall_reader import read_filters
-from swarm.reports.packets import GatewayState, UplinkFacts
+from swarm.reports.facts import DefaultRouteFacts
+from swarm.reports.packets import NOWHERE, GatewayState, UplinkFacts
 from swarm.util.ip import IPAddress
 
 ARP_ATTEMPTS: Final = 3
@@ -83,6 +86,25 @@ class Uplinks:
         if key not in self._gateways:
             self._gateways[key] = ask_gateway(self._routes, interface, gateway)
         return self._gateways[key]
+
+
+def examine_default_route(addresses: Iterable[str]) -> DefaultRouteFacts:
+    """Test the host's route to outside addresses, which may be for one of its ``addresses``."""
+    outside = ip_address(NOWHERE)
+    try:
+        with RouteSocket() as routes:
+            sources = (None, *map(ip_address, addresses))
+            found = (routes.route_to(outside, source=source) for source in sources)
+            route = next(filter(None, found), None)
+            if route is None:
+                return DefaultRouteFacts()
+            interface = socket.if_indextoname(route.ifindex)
+            if route.via is None:
+                return DefaultRouteFacts(interface=interface)
+            state = ask_gateway(routes, interface, route.via)
+    except (SwarmError, OSError) as error:
+        return DefaultRouteFacts(error=str(error))
+    return DefaultRouteFacts(interface=interface, gateway=str(route.via), gateway_state=state)
 
 
 def ask_gateway(routes: RouteSocket, interface: str, gateway: IPAddress) -> GatewayState:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import re
 import threading
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -14,7 +13,7 @@ from typing import Final
 from agent.dataplane.drivers import nftrace
 from agent.dataplane.drivers.trace_table import TraceTable
 from agent.dataplane.names import WATCH_TABLE
-from agent.diagnostics import packet_format, watch_rules
+from agent.diagnostics import client_selection, packet_format, watch_rules
 from agent.diagnostics.packet_format import Identity
 from agent.diagnostics.uplinks import Uplinks
 from agent.linux import sysctl
@@ -40,8 +39,6 @@ LEASE: Final = 60.0
 """Seconds after which a watch ends if its client has gone away."""
 
 _HOOKS: Final = frozenset(map(str, Hook))
-_SELECTS_CLIENTS: Final = re.compile(r"saddr|\bset\b|limit|recent|geoip")
-"""Matches the text of the rules whose verdict can depend on who the client is."""
 
 
 @dataclass(slots=True)
@@ -149,10 +146,13 @@ class _Observer:
         table = f"{drop.family} {drop.table}"
         key = table, drop.chain, drop.handle
         if key not in self._rules:
-            may_select = True
+            rule, may_select = nftrace.describe(self.table.nft, drop), True
             with contextlib.suppress(HostError):  # The library cannot list every table.
-                may_select = bool(_SELECTS_CLIENTS.search(self.table.nft.script(table)))
-            self._rules[key] = nftrace.describe(self.table.nft, drop), may_select
+                script = self.table.nft.script(table)
+                may_select = client_selection.selects_clients(script) or (
+                    self.namespace.is_host and client_selection.selects_paths(script, rule)
+                )
+            self._rules[key] = rule, may_select
         return self._rules[key]
 
     def _routing_fault(self, packet: nftrace.TracedPacket) -> str:

@@ -137,6 +137,7 @@ class SurveyQuestion:
     service: str = ""
     node_addresses: tuple[str, ...] = ()
     skips_lookups: bool = False
+    tests_gateway: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -473,6 +474,7 @@ class QueueFacts:
     connections: tuple[int, ...] = ()
     taken: int = 0
     has_losses: bool = False
+    cpu_milliseconds: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -504,12 +506,22 @@ class TaskFacts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DefaultRouteFacts:
+    interface: str = ""
+    gateway: str = ""
+    gateway_state: str = ""
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SurveyFacts:
     tasks: tuple[TaskFacts, ...] = ()
     task_count: int = 0
     addresses: tuple[str, ...] = ()
     ingress_id: str = ""
     contested_ports: tuple[str, ...] = ()
+    default_route: DefaultRouteFacts | None = None
+    has_endpoints: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -162,7 +162,7 @@ FAULTS = [
         *firewall("forward", "drop"),
         [
             f"warning published firewall: {MESH} on w1*the packets end on w1, where the rule*",
-            "warning outbound outside: no way out for web.1 on w1: the packets end on w1*",
+            "warning outbound outside: web.1 on w1 cannot reach the outside: *end on w1*",
         ],
         id="the host's firewall",
     ),
@@ -182,7 +182,7 @@ FAULTS = [
         "w1",
         "iptables -t nat -I POSTROUTING -o eth0 -j ACCEPT",
         "iptables -t nat -D POSTROUTING -o eth0 -j ACCEPT",
-        ["failed outbound outside: *web.1 on w1: the packets leave w1 without masquerading*"],
+        ["failed outbound outside: web.1 on w1 *packets leave w1 without masquerading*"],
         id="no masquerading",
     ),
     pytest.param(
@@ -204,8 +204,15 @@ FAULTS = [
         "w1",
         "ip route delete default",
         "ip route add default via 192.0.2.254",
-        ["warning outbound outside: *web.1 on w1: w1 has no route to outside addresses*"],
+        ["warning outbound outside: web.1 on w1 *: w1 has no route to outside addresses*"],
         id="no default route",
+    ),
+    pytest.param(
+        "m1",
+        "ip route delete default",
+        "ip route add default via 192.0.2.254",
+        ["warning outbound outside: published ports *: m1 has no route to outside addresses*"],
+        id="no default route on a node without a task",
     ),
     pytest.param(
         "w1",
@@ -276,6 +283,15 @@ def test_the_doctor_says_where_the_packets_end(site, place, change, undo, patter
     site.until_well("web")
     with site.changed(place, change, undo):
         assert_lines(site.doctor("web").problems, *patterns)
+
+
+@release
+@pytest.mark.parametrize(("match", "status"), [("", "failed"), ("-i eth0", "warning")])
+def test_a_service_whose_only_port_is_closed_to_all(site, extra, match, status):
+    site.create("shut", "-pmode=host,published=8087,target=80")
+    rule = f"DOCKER-USER {match} -p tcp --dport 80 -j DROP"
+    with site.changed("w1", f"iptables -I {rule}", f"iptables -D {rule}"):
+        assert_lines(site.doctor("shut").problems, f"{status} published firewall: *DOCKER-USER*")
 
 
 def test_a_manager_shows_a_workers_own_findings(site):
@@ -416,7 +432,7 @@ def test_closed_paths_raise_no_alarm_and_nobody_sees_the_packets(site, extra):
         report.untested,
         "*the ports of closed from outside their node, because their allowlists*",
         "*closed on strict, because policies admit no running container*",
-        "*the way out of closed, because outbound rules*",
+        "*the outbound path of closed, because outbound rules*",
     )
     assert site.doctor("open").passed == set(TOPICS)
     with site.changed("w1", *firewall("forward", "udp dport 8090 drop")):

@@ -122,9 +122,10 @@ class Subject(NamedTuple):
     """What one test is about. It identifies the test from one round to the next.
 
     Attributes:
+        service: empty in the test of a host.
         task_id: empty if the load balancer chooses the task.
         detail: tells apart the tests of one task or service.
-        client: the ID of the client's node, in a test on an overlay network.
+        client: the ID of the client's node, in a test on an overlay network, or of a tested host.
     """
 
     topic: Topic
@@ -162,6 +163,8 @@ class Result:
     Attributes:
         title: the affected task, port or service. Results that differ only in this are merged.
         text: a sentence, in which ``{}`` stands for the titles.
+        is_ping: the test has passed with a ping, which says nothing about a server.
+        closed_port: a node's ID, and a TCP port that its firewall closes to all other machines.
     """
 
     subject: Subject
@@ -170,6 +173,8 @@ class Result:
     text: str = ""
     fix: str = ""
     fault: str = ""
+    is_ping: bool = False
+    closed_port: tuple[str, int] | None = None
 
     @property
     def is_problem(self) -> bool:

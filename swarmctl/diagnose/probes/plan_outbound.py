@@ -27,7 +27,7 @@ def plan_way_out(task: SurveyedTask) -> Iterator[Planned]:
     if has_other_node and not facts.leaves_through_host:
         # Compatibility with 0.12: it does not say whether a VPN would carry the packet away.
         subject = Subject(Topic.OUTBOUND, facts.service, facts.id, Test.OUTSIDE)
-        yield untested(subject, "the way out of {}", EARLIER_RELEASE)
+        yield untested(subject, "the outbound path of {}", EARLIER_RELEASE)
     else:
         yield _probe(task, Test.OUTSIDE, NOWHERE, _HTTPS, hold=task.node.host)
 

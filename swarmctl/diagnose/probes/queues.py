@@ -25,6 +25,12 @@ PATIENCE: Final = 10
 FEW_DATAGRAMS: Final = 100
 """Number of datagrams that a task may read meanwhile for other purposes, such as lookups."""
 
+SHORT_UDP_QUEUE: Final = 4096
+"""Bytes of kernel memory that a few datagrams take. So many may wait for a periodic reader."""
+
+BUSY_MILLISECONDS: Final = 1000
+"""Processor time from which a server that accepts nothing meanwhile may be at work."""
+
 
 @dataclass(frozen=True, slots=True)
 class _Watched:
@@ -59,7 +65,7 @@ def look_again(nodes: Nodes, tasks: Collection[SurveyedTask]) -> Survey:
     for task in tasks:
         task_ids[task.node.id].append(task.facts.id)
     addresses = {task.node.id: task.node.address for task in tasks}
-    return take_survey(nodes, addresses, task_ids, skips_lookups=True)
+    return take_survey(nodes, addresses, task_ids, is_passive=True)
 
 
 def watch_queues(
@@ -128,22 +134,24 @@ def _has_moved(before: QueueFacts, now: QueueFacts) -> bool:
 
 
 def _judge_connections(watched: _Watched) -> Result:
-    """A server may be working on one long request while a single client waits patiently."""
+    """A server may be working on one long request while its clients wait patiently."""
     queue = watched.latest
     text = f"clients wait at port {watched.port} of {{}}, whose server has accepted none"
-    return _stall(watched, text, is_certain=queue.length > 1 or queue.has_losses)
+    is_busy = queue.cpu_milliseconds - watched.first.cpu_milliseconds >= BUSY_MILLISECONDS
+    if is_busy:
+        text = f"clients wait at port {watched.port} of {{}}, whose busy server has accepted none"
+    return _stall(watched, text, is_certain=queue.has_losses or (queue.length > 1 and not is_busy))
 
 
 def _judge_datagrams(watched: _Watched) -> Result:
-    """A program may ignore stray datagrams at a port from which it only sends."""
+    """A program may read only now and then, or ignore stray datagrams at a port for sending."""
     first, queue = watched.first, watched.latest
     is_full = queue.has_losses and queue.length == first.length
     if watched.taken >= (FEW_DATAGRAMS if is_full else 1):
         return watched.untested("its queue has not shrunk, but the task reads datagrams")
-    ports = watched.task.facts.ports
-    is_published = any((it.protocol, it.target) == ("udp", queue.port) for it in ports)
+    is_piling_up = queue.length > SHORT_UDP_QUEUE and (is_full or queue.length > first.length)
     text = f"datagrams wait at port {watched.port} of {{}}, whose server has read none"
-    return _stall(watched, text, is_certain=is_published or is_full or queue.length > first.length)
+    return _stall(watched, text, is_certain=is_piling_up)
 
 
 def _stall(watched: _Watched, text: str, *, is_certain: bool) -> Result:

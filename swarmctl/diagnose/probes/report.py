@@ -21,12 +21,15 @@ _ALL_IS_WELL: Final = {
     Topic.PUBLISHED: "published ports answer",
     Topic.OVERLAY: "tasks answer on their networks",
     Topic.NAMES: "tasks resolve the swarm's names",
-    Topic.OUTBOUND: "the hosts let packets out and replies in, and their gateways answer",
+    Topic.OUTBOUND: "packets get out, replies get in, and the gateway answers",
 }
 
 
-def report(results: Collection[Result]) -> Iterator[Check]:
-    """Yield each topic's problems or a passed check, and then what was not tested."""
+def report(results: Collection[Result], *, is_partial: bool = False) -> Iterator[Check]:
+    """Yield each topic's problems or a passed check, and then what was not tested.
+
+    ``is_partial`` says that some nodes have not taken part.
+    """
     for topic in Topic:
         own = [result for result in results if result.subject.topic is topic]
         problems = _groups(result for result in own if result.is_problem)
@@ -38,15 +41,30 @@ def report(results: Collection[Result]) -> Iterator[Check]:
                 text=f"further problems concern {_services(others)}",
                 fix="run 'swarm doctor SERVICE'",
             )
-        services = {result.subject.service for result in own if result.status is Status.OK}
-        if services and not problems:
-            count = "1 service" if len(services) == 1 else f"{len(services)} services"
-            yield passed(topic, f"{_ALL_IS_WELL[topic]}, in tests of {count}")
+        successes = [result for result in own if result.status is Status.OK]
+        if successes and not problems:
+            scope = "on the tested nodes, " if is_partial and topic is not Topic.OUTBOUND else ""
+            yield passed(topic, scope + "; ".join(_claims(topic, successes)))
         for group in _groups(result for result in own if result.status is Status.UNKNOWN):
             titles = listed({result.title for result in group})
             yield Check(
                 name=topic, status=Status.UNKNOWN, text=group[0].text.replace("{}", titles, 1)
             )
+
+
+def _claims(topic: Topic, successes: Collection[Result]) -> Iterator[str]:
+    """Yield the clauses that say what a topic's passed tests have shown."""
+    of_services = [result for result in successes if result.subject.service]
+    services = {result.subject.service for result in of_services if not result.is_ping}
+    if services:
+        count = "1 service" if len(services) == 1 else f"{len(services)} services"
+        hosts = {result.title for result in of_services} - {""} if topic is Topic.OUTBOUND else ()
+        where = f" on {listed(hosts)}" if hosts else ""
+        yield f"{_ALL_IS_WELL[topic]}{where}, in tests of {count}"
+    if pinged := {result.subject.service for result in of_services} - services:
+        yield f"the tasks of {listed(pinged)} have no open port, and were only pinged"
+    if others := {result.title for result in successes if not result.subject.service}:
+        yield f"on {listed(others)}, only the gateway was tested, and it answers"
 
 
 def _groups(results: Iterable[Result]) -> list[list[Result]]:
@@ -70,4 +88,4 @@ def _check(topic: Topic, group: list[Result]) -> Check:
 
 
 def _services(results: Iterable[Result]) -> str:
-    return ", ".join(sorted({result.subject.service for result in results}, key=natural))
+    return ", ".join(sorted({result.subject.service or "hosts" for result in results}, key=natural))

@@ -83,7 +83,7 @@ def _is_superseded(
     subject, probe = problem.result.subject, problem.probe
     siblings = [task for task in suspects if task.facts.service == subject.service]
     own = [task for task in siblings if subject.task_id in {"", task.facts.id}]
-    if all(map(retest.survey.has_ended, own)):
+    if subject.service and all(map(retest.survey.has_ended, own)):
         return True
     if probe is not None and _has_client_ended(probe, retest.clients):
         return True

@@ -38,7 +38,7 @@ from swarmctl.diagnose.probes.plan_overlay import Coverage
 from swarmctl.diagnose.probes.queues import look_again, watch_queues
 from swarmctl.diagnose.probes.report import report
 from swarmctl.diagnose.probes.retests import Finding, Round, needs_last_round, settle
-from swarmctl.diagnose.probes.servers import compare_replicas, conclude
+from swarmctl.diagnose.probes.servers import compare_replicas, conclude, fail_closed_services
 from swarmctl.diagnose.probes.survey import find_clients, take_survey
 from swarmctl.diagnose.trace import find_cause
 from swarmctl.text import listed
@@ -65,15 +65,17 @@ def check_services(nodes: Nodes, facts: ClusterFacts, service: str = "") -> Iter
     """Test the running tasks of all services, or of the one with this name."""
     tester = _Tester(nodes, facts, service)
     if nodes.limit:  # The node chooses the tasks.
-        yield from report(tester.test(None))
+        results = tester.test(None)
     else:
         running = [task for task in facts.tasks if _is_testable(facts, task, service)]
         chosen = running if service else sample(running, MAX_TASKS)
         tester.note_sample("tasks", len(chosen), len(running))
         results = []
+        if not chosen and not service:  # The hosts may have standalone containers.
+            results = tester.test([])
         for start in range(0, len(chosen), MAX_TASKS):
             results += tester.test(chosen[start : start + MAX_TASKS])
-        yield from report(results)
+    yield from report(results, is_partial=tester.is_partial)
     yield from tester.gaps()
 
 
@@ -128,6 +130,11 @@ class _Tester:
         self._examined: dict[tuple[str, str, str], Check | None] = {}
         self._has_tasks = False
 
+    @property
+    def is_partial(self) -> bool:
+        """Whether some nodes do not take part."""
+        return bool(self._errors)
+
     def note_sample(self, what: str, count: int, total: int) -> None:
         if count < total:
             self._samples.append(f"{count} of {total} {what}")
@@ -176,6 +183,8 @@ class _Tester:
             findings = self._repeat(survey, findings)
         results = list(outbound.merge(finding.reported() for finding in findings))
         results += watch_queues(survey.tasks, partial(look_again, self._nodes))
+        if not self.is_partial and not self._samples:
+            results = list(fail_closed_services(results, survey.tasks, self._addresses))
         return conclude(results, survey.tasks)
 
     def _repeat(self, first: Survey, findings: Sequence[Finding]) -> Sequence[Finding]:
@@ -221,6 +230,10 @@ class _Tester:
             yield from judge_task(task)
         tasks = [task for task in survey.tasks if not task.facts.error]
         yield from compare_replicas(tasks)
+        hosts = survey.nodes
+        if subjects is None:
+            hosts = outbound.hosts_to_test(survey, with_all_containers=not self._service)
+        yield from map(outbound.judge_default_route, hosts)
         for task in tasks:
             yield from plan_outbound.plan_way_out(task)
             yield from plan_published.plan_ports(task, survey.nodes)
@@ -263,8 +276,10 @@ class _Tester:
             return untested(subject, "{}", f"of an error on {outcome.untested}")
         if result := outbound.judge_host(probe, outcome):
             return result
+        is_ping = probe.journey.packet.protocol == "icmp"
+        success = Result(subject=subject, status=Status.OK, is_ping=is_ping)
         if verdicts.has_passed(probe, outcome):
-            return Result(subject=subject, status=Status.OK)
+            return success
         if outcome.blind_spot:
             text = f"no answer to a test of {{}}, which could not be followed: {outcome.blind_spot}"
             fix = "run the command again"
@@ -273,7 +288,7 @@ class _Tester:
             )
         ending = verdicts.ending_of(probe, outcome)
         if ending is None:
-            return Result(subject=subject, status=Status.OK)
+            return success
         result = verdicts.judge(probe, outcome, ending)
         if result.status is Status.FAILED and (cause := self._find_cause(probe, outcome, ending)):
             text = f"{result.text}; {cause.text}"

@@ -127,6 +127,27 @@ def conclude(results: Collection[Result], tasks: Iterable[SurveyedTask]) -> list
     return list(_merge_idle_ports(_withdraw_answers(results), tasks))
 
 
+def fail_closed_services(
+    results: Collection[Result], tasks: Iterable[SurveyedTask], node_ids: Collection[str]
+) -> Iterator[Result]:
+    """Turn warnings into failures if firewalls close all of a service's TCP ports on all nodes."""
+    closed = {(result.subject.service, result.closed_port) for result in results}
+    maybe_open = set()
+    for task in tasks:
+        facts = task.facts
+        entrances = (
+            (facts.service, (node_id, port.published))
+            for port in facts.ports
+            if port.protocol == "tcp"
+            for node_id in (node_ids if port.in_mesh else [task.node.id])
+        )
+        if facts.port_count > len(facts.ports) or not closed.issuperset(entrances):
+            maybe_open.add(facts.service)
+    for result in results:
+        is_cut_off = result.closed_port and result.subject.service not in maybe_open
+        yield replace(result, status=Status.FAILED) if is_cut_off else result
+
+
 def _withdraw_answers(results: Collection[Result]) -> Iterator[Result]:
     """Do not count the handshakes that a kernel completes for a server which accepts nothing."""
     stalled = {result.subject.service for result in results if result.fault == NOT_ACCEPTING}
@@ -134,7 +155,7 @@ def _withdraw_answers(results: Collection[Result]) -> Iterator[Result]:
         subject = result.subject
         is_answer = result.status is Status.OK and subject.topic in {Topic.PUBLISHED, Topic.OVERLAY}
         if is_answer and subject.service in stalled:
-            yield untested(subject, "whether {} serves clients", "only its kernel has answered")
+            yield untested(subject, "the servers of {}", "only the kernel has answered for them")
         else:
             yield result
 

@@ -38,12 +38,12 @@ def take_survey(
     task_ids: Mapping[str, Collection[str]] | None,
     service: str = "",
     *,
-    skips_lookups: bool = False,
+    is_passive: bool = False,
 ) -> Survey:
     """Query the nodes in ``addresses``, which has the address of each by its ID.
 
     ``task_ids`` has the tasks to examine, by node ID. With None, the nodes choose them, or take
-    those of ``service``.
+    those of ``service``. With ``is_passive``, they make no lookups and do not test their gateways.
     """
     order = sorted(addresses, key=lambda node_id: natural(nodes.name(node_id)))
     questions = {}
@@ -54,7 +54,8 @@ def take_survey(
         survey = SurveyQuestion(
             task_ids=wanted, service=service, node_addresses=(following,) if is_usable else ()
         )
-        questions[node_id] = Question(survey=replace(survey, skips_lookups=skips_lookups))
+        survey = replace(survey, skips_lookups=is_passive, tests_gateway=not is_passive)
+        questions[node_id] = Question(survey=survey)
     result = Survey()
     for answer in nodes.ask_each(questions):
         facts = answer.facts.survey

@@ -58,6 +58,8 @@ def ending_of(probe: Probe, outcome: Outcome) -> Ending | None:
         return _outbound_ending(probe, outcome)
     arrival = outcome.arrival
     task = probe.tasks.get(arrival.hop) if arrival else None
+    if task is not None and (untranslated := _untranslated(probe, outcome, task)):
+        return untranslated
     ending = find_ending(outcome, task.facts.listeners if task else ())
     if probe.journey.packet.protocol == "icmp" and ending.hop in probe.tasks:
         # Nobody relies on a task's answers to pings. That they arrive is enough.
@@ -65,6 +67,24 @@ def ending_of(probe: Probe, outcome: Outcome) -> Ending | None:
     if probe.entry is not None and ending.hop == probe.entry.host and arrival is None:
         return _redirection(probe, outcome) or _at_entry(ending, outcome)
     return ending
+
+
+def _untranslated(probe: Probe, outcome: Outcome, task: SurveyedTask) -> Ending | None:
+    """Return an ending if a packet for a published port is delivered to another than its target."""
+    packet, (hop, sighting) = probe.journey.packet, outcome.there[-1]
+    if probe.entry is None or sighting.hook != Hook.DELIVERED:
+        return None
+    key = packet.protocol, packet.port
+    targets = [it.target for it in task.facts.ports if (it.protocol, it.published) == key]
+    if not targets or sighting.port in targets:
+        return None
+    return Ending(
+        hop=hop,
+        cause=Cause.ROUTING,
+        text=f"the packets reach {hop} at port {sighting.port}, without being translated to the"
+        f" target port {targets[0]}",
+        fix=f"{UNKNOWN}; see 'journalctl -u swarm' on the nodes of the path",
+    )
 
 
 def _redirection(probe: Probe, outcome: Outcome) -> Ending | None:
@@ -134,6 +154,8 @@ def judge(probe: Probe, outcome: Outcome, ending: Ending) -> Result:
         towards = "an outside address" if probe.journey.hold else destination
         ending = replace(ending, text=f"{ending.text}, in a test towards {towards}")
     result = judge_ending(subject, title, ending, probe.tasks.get(ending.hop))
+    if probe.entry is not None and _is_closed_to_all(probe, outcome, ending):
+        return replace(result, closed_port=(probe.entry.id, probe.journey.packet.port))
     if _is_reply_lost_between_hosts(probe, outcome, ending):
         return replace(result, status=Status.WARNING, fix=_BETWEEN_NODES)
     is_in_client = subject.topic is Topic.OVERLAY and ending.hop == probe.journey.path[0]
@@ -183,6 +205,17 @@ def _is_kept_from_entry(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
     return _is_from_other_node(probe) and is_at_sender and is_filtered
 
 
+def _is_closed_to_all(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
+    """Return whether a node's firewall drops a TCP port, for any client and on any interface."""
+    entry = probe.entry
+    # Compatibility with 0.12: those agents, which report no default route, overlook interfaces.
+    if entry is None or ending.hop != entry.host or entry.facts.default_route is None:
+        return False
+    is_request = probe.journey.packet.protocol == "tcp" and not outcome.back
+    is_dropped = ending.cause is Cause.FIREWALL and not ending.may_select
+    return is_request and is_dropped and _is_from_other_node(probe)
+
+
 def _is_reply_lost_between_hosts(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
     """Return whether an answer is lost between the port's node and the client's."""
     is_lost = ending.cause is Cause.IN_TRANSIT and outcome.arrival is not None
@@ -193,7 +226,7 @@ def _is_reply_lost_between_hosts(probe: Probe, outcome: Outcome, ending: Ending)
 def judge_ending(subject: Subject, title: str, ending: Ending, task: SurveyedTask | None) -> Result:
     """Return the result for packets that end somewhere. ``task`` is the one in which they do."""
     is_outbound = subject.topic is Topic.OUTBOUND
-    problem = "no way out for {}" if is_outbound else "no answer from {}"
+    problem = "{} cannot reach the outside" if is_outbound else "no answer from {}"
     if task is not None and _is_dead(subject, ending, task):
         fix = "unless the server is still starting, correct the port. If it has crashed, "
         ending = replace(ending, fix=fix + replacement_advice(subject.service))

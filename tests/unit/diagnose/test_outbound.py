@@ -1,10 +1,16 @@
-"""The doctor's tests of the way out of a task."""
+"""The doctor's tests of the outbound paths of tasks and hosts."""
 
 from dataclasses import replace
 
 import pytest
 
-from swarm.reports.facts import SurveyFacts, TaskFacts, WayOut
+from swarm.reports.facts import (
+    DefaultRouteFacts,
+    PublishedPortFacts,
+    SurveyFacts,
+    TaskFacts,
+    WayOut,
+)
 from swarm.reports.packets import (
     NOWHERE,
     GatewayState,
@@ -20,6 +26,7 @@ from swarmctl.diagnose.probes import outbound
 from swarmctl.diagnose.probes.model import (
     Probe,
     Result,
+    Survey,
     SurveyedNode,
     SurveyedTask,
 )
@@ -122,3 +129,56 @@ def test_an_answer_from_another_node_does_not_suffice(status):
     assert list(outbound.merge([Result(subject=to_node.subject, status=Status.OK), worse])) == [
         worse
     ]
+
+
+ROUTE = DefaultRouteFacts(interface="eth0", gateway="192.0.2.254", gateway_state="answers")
+
+
+def host(route=ROUTE, address="192.0.2.2", **facts):
+    facts = SurveyFacts(default_route=route, **facts)
+    return SurveyedNode(id="n2", name="m1", address=address, facts=facts)
+
+
+@pytest.mark.parametrize(
+    ("node", "status", "words"),
+    [
+        (host(), Status.OK, ""),
+        (host(DefaultRouteFacts()), Status.WARNING, "m1 has no route"),
+        (host(DefaultRouteFacts(), "2001:db8::2"), Status.UNKNOWN, "no IPv4 route"),
+        (host(replace(ROUTE, gateway_state="silent")), Status.FAILED, "does not answer ARP"),
+        (host(DefaultRouteFacts(interface="wg0")), Status.UNKNOWN, "route through wg0"),
+        (host(DefaultRouteFacts(error="denied")), Status.UNKNOWN, "denied"),
+        (host(None), Status.UNKNOWN, "earlier release"),
+    ],
+)
+def test_the_default_route_of_a_host(node, status, words):
+    result = outbound.judge_default_route(node)
+    assert result.status is status
+    assert words in result.text
+
+
+@pytest.mark.parametrize(
+    ("facts", "in_mesh", "with_all", "is_tested"),
+    [
+        ({"ingress_id": "in"}, True, False, True),
+        ({"ingress_id": "in"}, False, True, False),
+        ({}, True, True, False),
+        ({"has_endpoints": True}, False, True, True),
+        ({"has_endpoints": True}, False, False, False),
+    ],
+)
+def test_which_hosts_without_a_task_are_tested(facts, in_mesh, with_all, is_tested):
+    tested, other = task(ports=(PublishedPortFacts(in_mesh=in_mesh),)), host(**facts)
+    survey = Survey(nodes=[tested.node, other], tasks=[tested])
+    assert outbound.hosts_to_test(survey, with_all_containers=with_all) == [other] * is_tested
+
+
+def test_a_host_with_a_port_is_tested_if_its_task_sends_no_packet():
+    tested = task(ports=(PublishedPortFacts(),), leaves_through_host=False)
+    survey = Survey(nodes=[tested.node], tasks=[tested])
+    assert outbound.hosts_to_test(survey, with_all_containers=False) == [tested.node]
+
+
+def test_an_isolated_swarm_needs_no_default_routes():
+    survey = Survey(nodes=[host(DefaultRouteFacts(), has_endpoints=True)])
+    assert outbound.hosts_to_test(survey, with_all_containers=True) == []

@@ -223,7 +223,7 @@ DROPPED = {"station": Hook.FORWARD, "drop": "a rule", "drop_table": "mine"}
         ([(3, DROPPED | {"drop_may_select": True})], [], Status.WARNING, "end in web.1 on w1"),
         ([(3, DELIVERED)], [], Status.FAILED, "which does not answer"),
         ([(3, DELIVERED | {"reply_on": ""})], [], Status.FAILED, "no route for replies"),
-        ([(3, DELIVERED | {"port": 81})], [], Status.WARNING, "listens on port 81/tcp"),
+        ([(3, DELIVERED | {"port": 81})], [], Status.FAILED, "without being translated"),
         ([(3, DELIVERED)], [(3, LEFT | {"leaving_on": "b"})], Status.FAILED, "leave through b"),
         ([(3, DELIVERED)], [(3, LEFT), (1, LEFT)], Status.WARNING, "replies are last seen"),
         ([(3, DELIVERED)], [(3, LEFT), (0, DELIVERED)], Status.FAILED, "refuses them"),

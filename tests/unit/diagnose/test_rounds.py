@@ -8,6 +8,7 @@ from swarm.model import Node, NodeState, NodeStatus, Task
 from swarm.reports.facts import (
     BackendState,
     ClientFacts,
+    DefaultRouteFacts,
     EndpointFacts,
     Facts,
     ListenerFacts,
@@ -77,6 +78,7 @@ class World:
     refusing: frozenset = frozenset()
     gateway: str = GatewayState.ANSWERS
     dropping_table: str = "overswarm"
+    routes: dict = field(default_factory=dict)
 
 
 class ScriptedNodes:
@@ -112,7 +114,9 @@ class ScriptedNodes:
 
     def _survey(self, world, node, question):
         tasks = (task for task in world.tasks.get(node, ()) if task.id in question.task_ids)
-        return Facts(survey=SurveyFacts(tasks=tuple(tasks)))
+        route = world.routes.get(node) if question.tests_gateway else None
+        survey = SurveyFacts(tasks=tuple(tasks), default_route=route, has_endpoints=bool(route))
+        return Facts(survey=survey)
 
     def _clients(self, world, node, question):
         offer = ClientFacts(is_refused=node in world.refusing)
@@ -164,7 +168,7 @@ class Run:
         tester = rounds._Tester(nodes, facts, service)
         placed = worlds[0].tasks.items()
         tasks = [Task(id=task.id, node_id=node) for node, own in placed for task in own]
-        self.checks = [*report(tester.test(tasks)), *tester.gaps()]
+        self.checks = [*report(tester.test(tasks), is_partial=tester.is_partial), *tester.gaps()]
         self.packets = nodes.packets
 
     def texts(self, *statuses):
@@ -395,7 +399,7 @@ WITHOUT_ARP = replace(OUTBOUND, gateway=GatewayState.UNKNOWN)
         ([replace(WITHOUT_ARP, lost={("t1", NOWHERE)}), WITHOUT_ARP], Status.UNKNOWN),
     ],
 )
-def test_the_way_out_passes_only_with_its_gateway(worlds, status):
+def test_the_outbound_path_passes_only_with_its_gateway(worlds, status):
     assert [check.status for check in Run(*worlds).checks if check.name == "outbound"] == [status]
 
 
@@ -414,3 +418,37 @@ def test_a_warning_gets_a_last_round_if_its_retest_was_impossible():
     starting = World(tasks={"n1": [replica(1, state=BackendState.STARTING)]})
     assert len(Run(starting).packets) == 2
     assert not Run(starting, World(missed={("n1", "survey")}), WELL).problems
+
+
+ROUTE = DefaultRouteFacts(interface="eth0", gateway_state=GatewayState.ANSWERS)
+ROUTED = replace(OUTBOUND, routes={"n3": ROUTE})
+UNROUTED = replace(OUTBOUND, routes={"n3": DefaultRouteFacts()})
+
+
+@pytest.mark.parametrize(
+    ("later", "stays"),
+    [(UNROUTED, True), (replace(ROUTED, missed={("n3", "survey")}), True), (ROUTED, False)],
+)
+def test_a_host_without_a_task_lacks_its_route_until_a_retest_passes(later, stays):
+    run = Run(UNROUTED, later, service="")
+    assert ["n3 has no route" in text for text in run.problems] == [True] * stays
+    assert ("outbound" in run.passed) is not stays
+
+
+def test_the_outbound_check_names_the_hosts_that_were_tested():
+    assert Run(ROUTED, service="").texts(Status.OK)[-1] == (
+        "packets get out, replies get in, and the gateway answers on n1, in tests of 1 service;"
+        " on n3, only the gateway was tested, and it answers"
+    )
+
+
+def test_a_ping_is_not_reported_as_a_servers_answer():
+    run = Run(World(tasks={"n1": [replace(replica(1), listeners=())]}))
+    assert run.texts(Status.OK)[-1] == "the tasks of web have no open port, and were only pinged"
+    assert "pinged" not in Run(WELL).texts(Status.OK)[-1]
+
+
+def test_passed_checks_say_if_a_node_was_left_out():
+    texts = Run(World(missed={("n2", "survey")})).texts(Status.OK)
+    assert [text.startswith("on the tested nodes, ") for text in texts] == [True, True]
+    assert "tested nodes" not in Run(WELL).texts(Status.OK)[0]

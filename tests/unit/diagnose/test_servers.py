@@ -8,6 +8,7 @@ from swarm.reports.facts import (
     MAX_LISTENERS,
     BackendState,
     ConnectionFacts,
+    DefaultRouteFacts,
     EndpointFacts,
     ListenerFacts,
     PublishedPortFacts,
@@ -31,9 +32,20 @@ from swarmctl.diagnose.probes.model import (
     SurveyedTask,
     Topic,
 )
-from swarmctl.diagnose.probes.queues import FEW_DATAGRAMS, PATIENCE, watch_queues
+from swarmctl.diagnose.probes.queues import (
+    BUSY_MILLISECONDS,
+    FEW_DATAGRAMS,
+    PATIENCE,
+    SHORT_UDP_QUEUE,
+    watch_queues,
+)
 from swarmctl.diagnose.probes.report import report
-from swarmctl.diagnose.probes.servers import compare_replicas, conclude, port_title
+from swarmctl.diagnose.probes.servers import (
+    compare_replicas,
+    conclude,
+    fail_closed_services,
+    port_title,
+)
 
 FAILED, WARNING, UNKNOWN = Status.FAILED, Status.WARNING, Status.UNKNOWN
 NODE = SurveyedNode(
@@ -161,13 +173,17 @@ def test_only_identical_tasks_on_overlay_networks_are_compared(first, second):
     assert not list(compare_replicas([task(1, 80, **first), task(2, **second)]))
 
 
+LONG = SHORT_UDP_QUEUE + 1
+WORK = BUSY_MILLISECONDS // PATIENCE
+
+
 def tcp(length=2, connections=(1, 2), taken=0, **more):
     return QueueFacts(
         protocol="tcp", port=80, length=length, connections=tuple(connections), taken=taken, **more
     )
 
 
-def udp(length=1000, port=53, **more):
+def udp(length=LONG, port=53, **more):
     return QueueFacts(protocol="udp", port=port, length=length, **more)
 
 
@@ -197,6 +213,14 @@ QUEUES = {
     "hung, and all clients have reset": (lambda n: tcp(connections=()), FAILED),
     "hung, and the client has left": (lambda n: tcp(1, [1], has_losses=True), FAILED),
     "hung, and the node misses a look": (lambda n: SILENT if n == 3 else tcp(), FAILED),
+    "one long request": (lambda n: tcp(cpu_milliseconds=n * WORK), WARNING),
+    "hung, with a timer": (lambda n: tcp(cpu_milliseconds=9999 + n * (WORK - 1)), FAILED),
+    "spinning, and a client has left": (
+        lambda n: tcp(cpu_milliseconds=n * WORK, has_losses=True),
+        FAILED,
+    ),
+    "a few datagrams": (lambda n: udp(SHORT_UDP_QUEUE - PATIENCE - 1 + n), WARNING),
+    "one datagram after an old overflow": (lambda n: udp(800, has_losses=True), WARNING),
     "one patient client": (lambda n: tcp(1, [1]), WARNING),
     "the node stops answering": (lambda n: SILENT if n else tcp(), UNKNOWN),
     "the task ends": (lambda n: Survey() if n > 3 else tcp(), None),
@@ -205,14 +229,14 @@ QUEUES = {
     "busy, with a long queue": (lambda n: tcp(4096, (), taken=n), None),
     "busy with reset connections": (lambda n: tcp(50 - n, [1], taken=n), None),
     "slow": (lambda n: tcp() if n <= PATIENCE else tcp(2, [2, 3], taken=1), None),
-    "filling": (lambda n: udp(1000 + n), FAILED),
-    "filling, after the doctor's lookups": (lambda n: udp(1000 + n, taken=min(n, 1)), FAILED),
+    "filling": (lambda n: udp(LONG + n), FAILED),
+    "filling, after the doctor's lookups": (lambda n: udp(LONG + n, taken=min(n, 1)), FAILED),
     "full, in a task with lookups": (lambda n: udp(has_losses=True, taken=2 * n), FAILED),
     "a stray datagram": (lambda n: udp(), WARNING),
-    "a slow reader": (lambda n: udp(1000 + n, taken=n, has_losses=True), UNKNOWN),
+    "a slow reader": (lambda n: udp(LONG + n, taken=n, has_losses=True), UNKNOWN),
     "a steady reader": (lambda n: udp(taken=n), UNKNOWN),
-    "a reader that catches up": (lambda n: udp(1000 + n % 3, taken=n), None),
-    "a client's socket": (lambda n: udp(1000 + n, port=40000), None),
+    "a reader that catches up": (lambda n: udp(LONG + n % 3, taken=n), None),
+    "a client's socket": (lambda n: udp(LONG + n, port=40000), None),
 }
 
 
@@ -225,9 +249,9 @@ def test_only_a_queue_that_does_not_move_is_a_problem(queue_at, status):
         assert seconds == PATIENCE
 
 
-def test_an_unread_datagram_at_a_published_port_is_a_failure():
+def test_an_unread_datagram_at_a_published_port_is_no_failure():
     (result,), _ = watch(lambda n: udp(), ports=(published(53, "udp"),))
-    assert result.status is FAILED
+    assert result.status is WARNING
 
 
 def test_a_working_server_causes_no_wait():
@@ -319,3 +343,63 @@ OWN_RESOLVER = {"lookup": ConnectionFacts(), "has_own_resolver": True}
 def test_what_deserves_a_warning(tested, status):
     results = [it for it in judge_task(tested) if it.status is not Status.OK]
     assert [it.status for it in results] == [status] * bool(status)
+
+
+def test_the_server_is_not_blamed_for_a_packet_that_arrives_untranslated():
+    tested = task(1, 80, ports=(replace(published(80), published=8086),))
+    probe = next(it for it in plan_published.plan_ports(tested, [NODE]) if isinstance(it, Probe))
+    there = [Seen(tested.hop, Sighting(station=Hook.DELIVERED, destination="10.0.1.3", port=8086))]
+    outcome = Outcome(journey=probe.journey, answer=ReplyFacts(reply=Reply.REFUSED), there=there)
+    result = verdicts.judge(probe, outcome, verdicts.ending_of(probe, outcome))
+    assert (result.status, result.fault) == (FAILED, "routing")
+    assert "at port 8086, without being translated to the target port 80" in result.text
+
+
+def behind_firewalls(ports, dropped, *, may_select=False, is_current=True, port_count=0):
+    """Return the statuses if two nodes drop these pairs of a node's ID and a port."""
+    route = DefaultRouteFacts() if is_current else None
+    nodes = [
+        SurveyedNode(
+            id=f"n{number}",
+            name=f"w{number}",
+            address=f"192.0.2.{number}",
+            facts=SurveyFacts(
+                addresses=(f"192.0.2.{number}",), ingress_id="in", default_route=route
+            ),
+        )
+        for number in (1, 2)
+    ]
+    tested = SurveyedTask(nodes[0], task(1, 80, ports=ports, port_count=port_count).facts)
+    planned = [it for it in plan_published.plan_ports(tested, nodes) if not ports[0].in_mesh]
+    for entrance in plan_published.entrances([tested], nodes):
+        planned += plan_published.plan_entrance(entrance, nodes)
+    drop = Sighting(station=Hook.FORWARD, drop="a rule", drop_may_select=may_select)
+    results = []
+    for probe in planned:
+        is_from_outside = probe.journey.path[0] != probe.entry.host
+        if is_from_outside and (probe.entry.id, probe.journey.packet.port) in dropped:
+            there = [Seen(probe.entry.host, drop)]
+            outcome = Outcome(journey=probe.journey, answer=ReplyFacts(), there=there)
+            results.append(verdicts.judge(probe, outcome, verdicts.ending_of(probe, outcome)))
+    return {it.status for it in fail_closed_services(results, [tested], ["n1", "n2"])}
+
+
+BOTH = {("n1", 80), ("n2", 80)}
+
+
+@pytest.mark.parametrize(
+    ("ports", "dropped", "changes", "status"),
+    [
+        ([published(80)], BOTH, {}, FAILED),
+        ([published(80), published(53, "udp")], BOTH, {}, FAILED),
+        ([replace(published(80), in_mesh=False)], {("n1", 80)}, {}, FAILED),
+        ([published(80)], {("n1", 80)}, {}, WARNING),
+        ([published(80), published(443)], BOTH, {}, WARNING),
+        ([published(80, "udp")], BOTH, {}, WARNING),
+        ([published(80)], BOTH, {"may_select": True}, WARNING),
+        ([published(80)], BOTH, {"is_current": False}, WARNING),
+        ([published(80)], BOTH, {"port_count": 20}, WARNING),
+    ],
+)
+def test_a_service_fails_if_all_its_tcp_ports_are_closed_to_all(ports, dropped, changes, status):
+    assert behind_firewalls(tuple(ports), dropped, **changes) == {status}
