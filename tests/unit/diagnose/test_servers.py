@@ -355,7 +355,9 @@ def test_the_server_is_not_blamed_for_a_packet_that_arrives_untranslated():
     assert "at port 8086, without being translated to the target port 80" in result.text
 
 
-def behind_firewalls(ports, dropped, *, may_select=False, is_current=True, port_count=0):
+def behind_firewalls(
+    ports, dropped, *, may_select=False, is_current=True, port_count=0, is_own=False, is_reply=False
+):
     """Return the statuses if two nodes drop these pairs of a node's ID and a port."""
     route = DefaultRouteFacts() if is_current else None
     nodes = [
@@ -377,9 +379,10 @@ def behind_firewalls(ports, dropped, *, may_select=False, is_current=True, port_
     results = []
     for probe in planned:
         is_from_outside = probe.journey.path[0] != probe.entry.host
-        if is_from_outside and (probe.entry.id, probe.journey.packet.port) in dropped:
+        if is_from_outside != is_own and (probe.entry.id, probe.journey.packet.port) in dropped:
             there = [Seen(probe.entry.host, drop)]
-            outcome = Outcome(journey=probe.journey, answer=ReplyFacts(), there=there)
+            back = there if is_reply else []
+            outcome = Outcome(journey=probe.journey, answer=ReplyFacts(), there=there, back=back)
             results.append(verdicts.judge(probe, outcome, verdicts.ending_of(probe, outcome)))
     return {it.status for it in fail_closed_services(results, [tested], ["n1", "n2"])}
 
@@ -396,6 +399,8 @@ BOTH = {("n1", 80), ("n2", 80)}
         ([published(80)], {("n1", 80)}, {}, WARNING),
         ([published(80), published(443)], BOTH, {}, WARNING),
         ([published(80, "udp")], BOTH, {}, WARNING),
+        ([replace(published(80), in_mesh=False)], BOTH, {"is_own": True}, WARNING),
+        ([published(80)], BOTH, {"is_reply": True}, WARNING),
         ([published(80)], BOTH, {"may_select": True}, WARNING),
         ([published(80)], BOTH, {"is_current": False}, WARNING),
         ([published(80)], BOTH, {"port_count": 20}, WARNING),
