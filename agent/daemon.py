@@ -37,8 +37,7 @@ from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.engines.detect import DOCKER, PODMAN
 from agent.keeper.keeper import SocketKeeper
-from agent.keeper.kept_socket import KeptSocket
-from agent.keeper.protocol import ESP
+from agent.keeper.kept_socket import EspSockets
 from agent.lifecycle.crashes import (
     LOOP_RUNS,
     Crashes,
@@ -148,8 +147,10 @@ async def serve(
     dns = parts.dns(NameTable(clock=time.monotonic), rng=random.SystemRandom(), keeper=keeper)
     runtime = parts.runtime(run_dir, shared=tuple(map(str, options.share)))
     settings = replace(options, state_dir=state_dir, run_dir=run_dir, engine=engine)
-    esp_socket = KeptSocket(keeper, ESP, run_dir)
-    member = parts.member(settings, dns=dns, runtime=runtime, keeper=keeper, esp_socket=esp_socket)
+    esp_sockets = EspSockets(keeper, run_dir)
+    member = parts.member(
+        settings, dns=dns, runtime=runtime, keeper=keeper, esp_sockets=esp_sockets
+    )
     if before_stop is not None:
         before_stop.push_async_callback(member.announce_restart)
     containers = Containers(runtime, member)
@@ -187,7 +188,7 @@ async def serve(
         else:
             redirect.undo()
         probation = group.create_task(_probation(crashes, docker, member))
-        esp_socket.take_over()
+        esp_sockets.take_over()
         group.create_task(keeper.run())
         group.create_task(dns.run())
         answer_queries = partial(parts.answer_queries, service.answers)

@@ -21,7 +21,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from agent.dataplane import Dataplane
-from agent.dataplane.kernel import ipsec_errors
 from agent.diagnostics.stalls import find_stalls
 from agent.diagnostics.stats import measure
 from agent.flows import FlowRecorder
@@ -326,12 +325,11 @@ def _flows(flows: FlowRecorder) -> Iterator[Metric]:
     yield _counter("policy_unrecorded_connections", "Connections beyond the limits.", lost)
 
 
-def _encryption(peers: list[PeerFacts]) -> Iterator[Metric]:
+def _encryption(peers: list[PeerFacts], errors: dict[str, int]) -> Iterator[Metric]:
     formats = {(peer.vtep, peer.encryption): 1 for peer in peers}
     yield _gauge("peer_encryption_info", "1 for the format in use.", formats, "peer", "format")
     silent = {peer.vtep: peer.encrypted_silent for peer in peers}
     yield _gauge("peer_encrypted_silent", "Whether encrypted probes get lost.", silent, "peer")
-    errors = ipsec_errors.read()
     yield _counter("ipsec_errors", "Packets that the kernel's IPsec dropped.", errors, "cause")
 
 
@@ -362,7 +360,7 @@ async def _dataplane(running: RunningMember, dataplane: Dataplane) -> list[Metri
         _counter("liveness_probes", "Liveness probes sent.", dataplane.liveness.probes),
         _counter("path_failures", "Paths that became unreachable.", dataplane.liveness.failures),
         _counter("peer_received_bytes", "Bytes in VXLAN from another node.", received, "peer"),
-        *_encryption([peer for peer in peers if peer.encryption]),
+        *_encryption([peer for peer in peers if peer.encryption], await dataplane.ipsec_errors()),
     ]
     networks = running.networks
     if networks is None:

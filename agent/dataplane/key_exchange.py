@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import math
 import socket
 import time
@@ -15,7 +14,7 @@ from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan.esp_handshake import Announcement
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
-from agent.keeper.kept_socket import KeptSocket
+from agent.keeper.kept_socket import EspSockets
 from agent.lifecycle.supervision import RetryLoop
 
 RETRY: Final = 1.0
@@ -34,7 +33,7 @@ class KeyExchange:
     """
 
     def __init__(
-        self, settings: DataplaneSettings, worker: Worker, kept: KeptSocket | None
+        self, settings: DataplaneSettings, worker: Worker, kept: EspSockets | None
     ) -> None:
         self._settings = settings
         self._worker = worker
@@ -50,18 +49,13 @@ class KeyExchange:
         return self._rounds.error
 
     async def start(self) -> None:
-        """Connect to the worker, reusing the previous daemon's ESP socket if its address fits."""
+        """Connect to the worker, and offer it the previous daemon's ESP socket."""
         loop = asyncio.get_running_loop()
-        if self._kept is not None and self._kept.socket is not None:
-            inherited = self._kept.socket
-            address = ipaddress.ip_address(inherited.getsockname()[0])
-            if self._settings.esp_in_udp and address == self._settings.source:
-                self._socket = inherited.dup()
-            else:
-                self._kept.keep(None)
+        if self._kept is not None and self._kept.current.socket is not None:
+            self._socket = self._kept.current.socket.dup()
 
         def connect(node: Reconciler) -> None:
-            node.encryption.socket = self._socket
+            node.encryption.namespace.socket = self._socket
             node.encryption.wake = lambda: loop.call_soon_threadsafe(self._rounds.set)
 
         await self._worker.call(connect)
@@ -75,12 +69,19 @@ class KeyExchange:
 
     async def follow_socket(self) -> None:
         """Hand the worker's current ESP socket to the keeper, and close the previous one."""
-        current = await self._worker.call(lambda node: node.encryption.socket)
+
+        def read(node: Reconciler) -> tuple[socket.socket | None, bool]:
+            on_host = node.encryption.on_host
+            return node.encryption.namespace.socket, on_host.is_searched and not on_host.exists
+
+        current, is_upgraded = await self._worker.call(read)
         if current is not self._socket:
             self.close()
             self._socket = current
             if self._kept is not None:
-                self._kept.keep(current)
+                self._kept.current.keep(current)
+        if is_upgraded and self._kept is not None and self._kept.on_host.socket is not None:
+            self._kept.on_host.keep(None)
 
     def close(self) -> None:
         """Close the ESP socket. The keeper process's copy stays open."""

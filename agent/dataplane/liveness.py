@@ -16,7 +16,7 @@ import structlog
 
 from agent.dataplane.kernel.path_probe import send_vxlan
 from agent.dataplane.model import DataplaneSettings, PathState
-from agent.dataplane.names import LIVENESS_LOG_GROUP, LIVENESS_TABLE
+from agent.dataplane.names import IPSEC_SCOPE, LIVENESS_LOG_GROUP, LIVENESS_TABLE
 from agent.dataplane.plan import liveness_probe, liveness_rules
 from agent.dataplane.plan.liveness_detector import Detector, Path, Probe
 from agent.dataplane.plan.liveness_probe import Origins
@@ -37,6 +37,8 @@ RETRY_PAUSE: Final = 5.0
 SEND_BATCH: Final = 64
 """Maximum number of probes sent through one socket, so that they fit its buffer."""
 
+_ON_HOST: Final = 0
+
 log = structlog.get_logger(component="agent.dataplane")
 
 
@@ -54,7 +56,7 @@ class Liveness:
         self._worker = worker
         self._detector = Detector()
         self._origins: Origins = {}
-        self._reports: PacketLog | None = None
+        self._reports: dict[int, PacketLog] = {}  # by the IPsec namespace's serial, or _ON_HOST
         self._table_may_exist = True  # An agent that was killed leaves its table behind.
         self._rule_count = 0
         self._can_send = True
@@ -105,25 +107,47 @@ class Liveness:
             raise
         finally:
             self._worker.submit(self._remove_table)
-            if self._reports is not None:
-                asyncio.get_running_loop().remove_reader(self._reports.fileno())
-                self._reports.close()
-                self._reports = None
+            self._close_reports(tuple(self._reports))
 
     async def _follow_networks(self) -> None:
         while True:
             await self.outdated.take(RETRY_PAUSE if self.problem else None)
             try:
                 origins = await self._worker.call(self._update_table)
-                if origins and self._reports is None:
-                    self._reports = PacketLog(LIVENESS_LOG_GROUP, liveness_rules.HEADER_SIZE)
-                    asyncio.get_running_loop().add_reader(self._reports.fileno(), self._receive)
+                if origins and _ON_HOST not in self._reports:
+                    self._read_reports(_ON_HOST, _open_log())
+                await self._follow_ipsec_namespace()
             except (SwarmError, OSError) as error:
                 self._suspend(str(error))
             else:
                 self.problem = None
                 self._set_origins(origins)
             await asyncio.sleep(REFRESH_PAUSE)
+
+    async def _follow_ipsec_namespace(self) -> None:
+        """Read the reports of the current namespace. A socket would keep an old one alive."""
+        known = self._reports.keys() - {_ON_HOST}
+
+        def look(node: Reconciler) -> tuple[int, PacketLog | None]:
+            namespace = node.encryption.namespace
+            serial = namespace.serial if namespace.wiring else _ON_HOST
+            if serial in {_ON_HOST, *known}:
+                return serial, None
+            return serial, node.kernel.run(IPSEC_SCOPE, lambda _: _open_log())
+
+        serial, reports = await self._worker.call(look)
+        self._close_reports(known - {serial})
+        if reports is not None:
+            self._read_reports(serial, reports)
+
+    def _read_reports(self, key: int, reports: PacketLog) -> None:
+        self._reports[key] = reports
+        asyncio.get_running_loop().add_reader(reports.fileno(), self._receive)
+
+    def _close_reports(self, keys: Iterable[int]) -> None:
+        for reports in map(self._reports.pop, keys):
+            asyncio.get_running_loop().remove_reader(reports.fileno())
+            reports.close()
 
     def _update_table(self, node: Reconciler) -> Origins:
         """Update the liveness table for the paths that can be probed, and return those paths."""
@@ -196,16 +220,16 @@ class Liveness:
 
     def _send_batch(self, probes: Collection[Probe], *, encrypted: bool) -> None:
         packets = []
-        vnis = set()
         for path, attempt in probes:
             origins = self._origins[path]
             origin = origins[attempt % len(origins)]
-            vnis.add(origin.vni)
             packets.append((liveness_probe.packet(origin, path.vtep), path.vtep))
         try:
-            with self._may_send(vnis, encrypted=encrypted) as is_sent:
-                if is_sent:
-                    send_vxlan(self._settings, packets, encrypted=encrypted)
+            is_sent = True
+            if encrypted:
+                is_sent = self._worker.kernel.encrypted_sender.send(packets)
+            else:
+                send_vxlan(self._settings, packets)
         except OSError as error:  # For example, this process has run out of file descriptors.
             if self._can_send:
                 log.warning("liveness.send_failed", reason=str(error))
@@ -217,31 +241,21 @@ class Liveness:
             for probe in probes:
                 self._detector.not_sent(probe)
 
-    def _may_send(
-        self, vnis: Collection[int], *, encrypted: bool
-    ) -> contextlib.AbstractContextManager[bool]:
-        """Hold back the probes of an encrypted network that was removed since the last refresh."""
-        node = self._worker.reconciler
-        if not encrypted or node is None:
-            return contextlib.nullcontext(enter_result=not encrypted)
-        return node.encryption.protecting(vnis)
-
     def _receive(self) -> None:
         """Pass the kernel's waiting reports to the detector, and announce any changes."""
-        if self._reports is None:
-            return
         now = time.monotonic()
-        for prefix, header in self._reports.read():
-            report = liveness_rules.parse_report(prefix, header)
-            if report is None:
-                continue
-            if report.is_answer:
-                self._detector.answered(report.path, now)
-            elif self._detector.used(report.path, now):
-                self._due.set()
-        if self._reports.has_gap:
-            self._reports.has_gap = False
-            self._detector.excuse()
+        for reports in self._reports.values():
+            for prefix, header in reports.read():
+                report = liveness_rules.parse_report(prefix, header)
+                if report is None:
+                    continue
+                if report.is_answer:
+                    self._detector.answered(report.path, now)
+                elif self._detector.used(report.path, now):
+                    self._due.set()
+            if reports.has_gap:
+                reports.has_gap = False
+                self._detector.excuse()
         self._announce()
 
     def _announce(self) -> None:
@@ -256,6 +270,10 @@ class Liveness:
         self._detector.changed.clear()
         for changed in self._watchers:
             changed()
+
+
+def _open_log() -> PacketLog:
+    return PacketLog(LIVENESS_LOG_GROUP, liveness_rules.HEADER_SIZE)
 
 
 def _paths_to(vtep: IPAddress) -> tuple[Path, Path]:

@@ -14,6 +14,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from pathlib import Path
 from typing import Final, Literal
 
+from agent.dataplane import names
 from swarm.contract import MAX_MTU, MAX_SUBNETS, MAX_VNI
 from swarm.errors import InvalidArgumentError
 from swarm.settings.network_options import NetworkOptions
@@ -162,6 +163,15 @@ class OverlayNetwork:
     @property
     def vnis(self) -> frozenset[int]:
         return frozenset(subnet.vni for subnet in self.subnets if subnet.vni is not None)
+
+    def device(self, vni: int) -> str:
+        """Return the name of the VXLAN device for one of its VNIs."""
+        return names.vxlan_name(vni, encrypted=self.encrypted)
+
+    @property
+    def devices(self) -> list[str]:
+        """The names of its VXLAN devices."""
+        return list(map(self.device, self.vnis))
 
     def subnet_of(self, ip: IPAddress) -> OverlaySubnet | None:
         """Return the subnet that contains an address, None if there is none."""

@@ -14,6 +14,12 @@ from swarm.util.ip import IPAddress
 HOST_SCOPE: Final = ""
 """The scope name of the host's network namespace. A router's scope is the router's name."""
 
+IPSEC_SCOPE: Final = "ipsec"
+"""The name of the IPsec namespace, and of its scope.
+
+Its file lies among the routers', so a release before 0.13 removes it like an unwanted router.
+"""
+
 TABLE: Final = "overswarm"
 """Name of the main nftables tables in routers, and of the host's table for outbound access."""
 FORWARD_TABLE: Final = "overswarm-forward"
@@ -21,7 +27,12 @@ FORWARD_TABLE: Final = "overswarm-forward"
 BRIDGES_TABLE: Final = "overswarm-bridges"
 """The nftables table that closes Docker's bridges to outbound IPv6, where Docker does not."""
 TUNNEL_TABLE: Final = "overswarm-tunnel"
-IPSEC_TABLE: Final = "overswarm-ipsec"
+ESP_TABLE: Final = "overswarm-esp"
+"""The host's nftables tables that pass ESP to and from the IPsec namespace."""
+HOST_IPSEC_TABLE: Final = "overswarm-ipsec"
+"""Compatibility with 0.12 and earlier: the tables that guard IPsec in the host's namespace."""
+UPGRADE_TABLE: Final = "overswarm-upgrade"
+"""The temporary tables with which IPsec moves from the host into its namespace."""
 TIMEOUTS_TABLE: Final = "overswarm-timeouts"
 LIVENESS_TABLE: Final = "overswarm-liveness"
 """The host's nftables table that reports paths in use and answers to liveness probes."""
@@ -46,10 +57,16 @@ WATCH_TABLE: Final = "overswarm-watch"
 """The prefix of the temporary nftables tables that follow test packets and tunnel probes."""
 
 VXLAN_PREFIX: Final = "vx-"
+ENCRYPTED_PREFIX: Final = f"{VXLAN_PREFIX}s"
+"""Begins the names of the VXLAN devices whose sockets are in the IPsec namespace."""
 PORT_PREFIX: Final = "ep"
 OUTBOUND_PREFIX: Final = "gw"
 MESH_PEER: Final = "host0"
 """The ingress router's end of its link to the host."""
+IPSEC_DEVICE: Final = "ovesp0"
+"""The host's end of its link to the IPsec namespace."""
+IPSEC_PEER: Final = "esp0"
+"""The IPsec namespace's end of that link."""
 BRIDGE: Final = "br0"
 """The bridge in the router of a bridged network."""
 RESPONDER: Final = "responder"
@@ -68,10 +85,19 @@ OPTIONS_PROTOCOL: Final = 85
 """``rtm_protocol`` of the routes that a network's options add to containers."""
 RESERVATION_PROTOCOL: Final = 86
 """``rtm_protocol`` of the host's routes that keep Docker out of the overlay networks' subnets."""
+IPSEC_PROTOCOL: Final = 87
+"""``rtm_protocol`` of the route in :data:`IPSEC_ROUTING_TABLE`."""
 
 MESH_ROUTING_TABLE: Final = 0x6F76
 """The host's routing table for the ingress network, used only for published ports."""
 
+IPSEC_ROUTING_TABLE: Final = 0x6F77
+"""The routing table that keeps a restricted host from forwarding the IPsec namespace's packets."""
+
+ESP_PORT: Final = 61400
+"""The UDP port on which the IPsec namespace receives ESP in UDP. It never appears on the wire."""
+ESP_MARK: Final = 0x6007_0003
+"""The mark of a packet from the IPsec namespace, until the host's output hook begins."""
 IPSEC_REQID: Final = 0xD0C4E3
 """``reqid`` of all IPsec associations; Docker's engines use the same."""
 PLAIN_SOURCE_PORTS: Final = (32768, 60999)
@@ -79,7 +105,7 @@ PLAIN_SOURCE_PORTS: Final = (32768, 60999)
 ENCRYPTED_SOURCE_PORTS: Final = (0xF000, 0xFFFF)
 """First and last UDP source port of encrypted networks.
 
-A single masked IPsec selector matches the range (decision 0005 in ``docs/decisions``).
+A single masked IPsec selector matches the range.
 """
 SOURCE_PORTS_IN_USE: Final = 64
 """Number of UDP source ports that a new VXLAN device uses.
@@ -110,8 +136,8 @@ def router_name(network_id: str) -> str:
     return network_id[:12]
 
 
-def vxlan_name(vni: int) -> str:
-    return f"{VXLAN_PREFIX}{vni:06x}"
+def vxlan_name(vni: int, *, encrypted: bool = False) -> str:
+    return f"{ENCRYPTED_PREFIX if encrypted else VXLAN_PREFIX}{vni:06x}"
 
 
 def port_name(endpoint_id: str) -> str:

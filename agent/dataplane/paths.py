@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from agent.dataplane import names
-from agent.dataplane.drivers import drops, host_ipsec
+from agent.dataplane.drivers import drops
 from agent.dataplane.drivers.trace_table import TraceTable
 from agent.dataplane.kernel.packet_loss import Loss
 from agent.dataplane.kernel.path_probe import PathResult
@@ -56,12 +56,6 @@ class _EncryptedPath(NamedTuple):
 
     format: str
     mtu: int
-    host_policy: host_ipsec.HostPolicy | None = None
-
-    @property
-    def has_conflict(self) -> bool:
-        """Whether one of the host's own IPsec policies has the same priority as ours."""
-        return self.host_policy is not None and self.host_policy.priority == 0
 
 
 _PLAIN: Final = _EncryptedPath("", 0)
@@ -124,7 +118,7 @@ class Paths:
                 return 0
             if not await self._probers.open():
                 return 0
-            encrypted = await self._worker.call(_encrypted_paths, self._settings)
+            encrypted = await self._worker.call(_encrypted_paths)
             answers = 0
             vteps = sorted(known.intersection(self._probers.peers or ()), key=lambda ip: ip.packed)
             interval = min(max(PROBE_INTERVAL[0], len(vteps)), PROBE_INTERVAL[1])
@@ -164,7 +158,7 @@ class Paths:
             self._examinations -= 1
 
     async def _measure(self, vteps: Collection[IPAddress]) -> dict[IPAddress, PathResult | None]:
-        encrypted = await self._worker.call(_encrypted_paths, self._settings)
+        encrypted = await self._worker.call(_encrypted_paths)
         results = await asyncio.gather(
             *(self._measure_path(vtep, encrypted.get(vtep, _PLAIN)) for vtep in vteps)
         )
@@ -210,7 +204,7 @@ class Paths:
             self._measure_and_explain(vteps), self._count_losses(vteps)
         )
         device_mtu = await self._worker.call(lambda node: node.underlay.device_mtu())
-        encrypted = await self._worker.call(_encrypted_paths, self._settings)
+        encrypted = await self._worker.call(_encrypted_paths)
         plain_failures = self._liveness.unreachable(encrypted=False)
         encrypted_failures = self._liveness.unreachable(encrypted=True)
         probes = []
@@ -226,8 +220,6 @@ class Paths:
                 avoided=vtep in plain_failures,
                 encrypted_avoided=vtep in encrypted_failures,
                 encryption=path.format,
-                host_ipsec=str(path.host_policy or ""),
-                ipsec_conflict=path.has_conflict,
                 drops=tuple(sorted(trace.drops.get(vtep, ()))),
                 rejected_senders=tuple(sorted(map(str, trace.rejected))) if not result else (),
                 private_address=str(self._settings.source) if self._settings.behind_nat else "",
@@ -250,13 +242,13 @@ class Paths:
         """Return each peer's path state, received bytes and encryption format."""
         vteps = await self._worker.call(lambda node: node.networks.vteps())
         received = await self._received(vteps)
-        encrypted = await self._worker.call(_encrypted_paths, self._settings)
+        encrypted = await self._worker.call(_encrypted_paths)
         plain_failures = self._liveness.unreachable(encrypted=False)
         only_encrypted = self._liveness.unreachable(encrypted=True).keys() - plain_failures.keys()
         peers = []
         for vtep in vteps:
             path = encrypted.get(vtep, _PLAIN)
-            loses_encrypted = self._encrypted_losses[vtep] >= SILENT_AFTER or path.has_conflict
+            loses_encrypted = self._encrypted_losses[vtep] >= SILENT_AFTER
             facts = PeerFacts(
                 vtep=str(vtep),
                 silent=vtep in plain_failures,
@@ -291,7 +283,10 @@ class Paths:
         )
         received = tunnel_rules.received_bytes(table)
         bypassed = await self._worker.call(lambda _: self._worker.kernel.fast_received_bytes(vteps))
-        return {vtep: received.get(str(vtep), 0) + bypassed[vtep] for vtep in vteps}
+        decrypted = await self._worker.call(lambda node: node.encryption.received_bytes())
+        return {
+            vtep: received.get(str(vtep), 0) + bypassed[vtep] + decrypted[vtep] for vtep in vteps
+        }
 
     async def _apply_path_result(self, vtep: IPAddress, result: PathResult) -> bool:
         """Adapt the networks to a probe's result, and return whether the path has changed."""
@@ -311,9 +306,7 @@ class Paths:
         self._probers.close()
 
 
-def _encrypted_paths(
-    node: Reconciler, settings: DataplaneSettings
-) -> dict[IPAddress, _EncryptedPath]:
+def _encrypted_paths(node: Reconciler) -> dict[IPAddress, _EncryptedPath]:
     """Return the encrypted paths that can be probed, by peer address.
 
     A peer accepts encrypted packets only if this node has an endpoint on a shared encrypted
@@ -327,10 +320,5 @@ def _encrypted_paths(
                 mtus[vtep] = max(network.mtu, mtus.get(vtep, 0))
     if not mtus:
         return {}
-    policies = node.kernel.host_ipsec_policies()
-    paths = {}
-    for vtep, packet_format in node.encryption.formats().items():
-        if vtep in mtus:
-            host_policy = host_ipsec.displaced(policies, settings.source, vtep, settings.port)
-            paths[vtep] = _EncryptedPath(str(packet_format), mtus[vtep], host_policy)
-    return paths
+    formats = node.encryption.formats()
+    return {vtep: _EncryptedPath(str(formats[vtep]), mtus[vtep]) for vtep in formats.keys() & mtus}

@@ -122,7 +122,7 @@ class Reconciler:
 
     def counters(self, network_id: str) -> VxlanCounters:
         """Return the counters of a network's traffic to and from other nodes."""
-        devices = map(names.vxlan_name, self.networks[network_id].requested.vnis)
+        devices = self.networks[network_id].requested.devices
         return self.kernel.counters(names.router_name(network_id), devices)
 
     def examine_path(self, endpoint_id: str, ip: IPAddress) -> PathFacts:
@@ -185,9 +185,6 @@ class Reconciler:
             _copy_endpoints(old, network)
         else:
             self.routes.log_hidden(requested)
-        if requested.encrypted:
-            self.encryption.extend(network)
-            self.encryption.unfinished[requested.id] = requested.vnis
         created = False
 
         def undo() -> None:
@@ -197,11 +194,13 @@ class Reconciler:
                 self.kernel.remove_router(network.router)
 
         try:
+            if requested.encrypted:
+                self.encryption.extend(network)
             self.senders.protect(requested)
             created = self.kernel.create_router(network.router)
             self._configure_router(network)
         except SwarmError as error:
-            if self.runner.undo(error, undo):  # otherwise a half-built router might send clear text
+            if self.runner.undo(error, undo):
                 self._finish(requested.id)
             raise
         self.networks[requested.id] = network
@@ -222,22 +221,21 @@ class Reconciler:
 
     def _finish(self, network_id: str) -> None:
         """Record that a router matches its wanted state again, and remove unused host rules."""
-        self.encryption.unfinished.pop(network_id, None)
         self.senders.settle(network_id)
         self.remove_unused_rules()
 
     def remove_network(self, network_id: str) -> None:
         """Remove a network's router, if it exists. Raises PreconditionError if it has endpoints."""
         network = self.networks.get(network_id)
-        if network is None and network_id not in self.encryption.unfinished:
+        if network is None:
             return
-        if network is not None and network.endpoints:
+        if network.endpoints:
             raise PreconditionError(
                 f"network {network.requested.name} still has "
                 f"{len(network.endpoints)} endpoints here"
             )
         self.remove_router(names.router_name(network_id))
-        self.networks.pop(network_id, None)
+        del self.networks[network_id]
         self.inherited.routers.discard(network_id)
         self.tables.forget(network_id)
         self._finish(network_id)
@@ -471,8 +469,7 @@ class Reconciler:
         network = self.networks[network_id]
         monitor = self.kernel.monitor
         # Notifications about a bridge's forwarding entries are filtered out.
-        is_watched = not network.requested.l2 and network_id not in self.encryption.unfinished
-        if may_skip and is_watched and monitor.skip_comparison(network.router):
+        if may_skip and not network.requested.l2 and monitor.skip_comparison(network.router):
             return CheckResult()
         created = self.kernel.create_router(network.router)
         monitor.suspect(network.router)
@@ -493,8 +490,6 @@ class Reconciler:
             except SwarmError as error:
                 failures.append(str(error))
                 network.add_endpoint(endpoint)  # the next check tries again
-        if not failures and network_id in self.encryption.unfinished:
-            self._finish(network_id)
         drift = result.drift + len(missing) + int(created)
         if not drift and not failures:
             monitor.trust(network.router)

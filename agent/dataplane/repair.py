@@ -269,6 +269,8 @@ class Repairs:
         subjects = notifications.get(names.HOST_SCOPE, Notifications()).changed(node.outbound.mtu)
         suspects.topics |= {subject for subject in subjects if isinstance(subject, Topic)}
         subjects -= suspects.topics
+        if names.IPSEC_SCOPE in notifications:
+            suspects.topics.add(Topic.ENCRYPTION)
         if MESH_DEVICE in subjects or (subjects and node.outbound.needs(subjects)):
             suspects.topics.add(Topic.ANYTHING)
         if self._settings.source in subjects:
@@ -296,7 +298,7 @@ class Repairs:
         """Check and repair all ``suspects``, and return whether every repair succeeded."""
         topics = suspects.topics
         steps = []
-        if topics & {Topic.ANYTHING, Topic.ENCRYPTION, Topic.TUNNELS}:
+        if topics & {Topic.ANYTHING, Topic.ENCRYPTION}:
             steps.append(await self._check(lambda node: node.encryption.check(time.monotonic())))
         if Topic.ANYTHING in topics:
             steps.append(await self._check_place(HOST))

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final, Literal
 
+import structlog
+
 from agent.dataplane import names
 from agent.dataplane.host.outbound import IFNAME
 from agent.dataplane.inherited import Inherited
@@ -32,6 +34,8 @@ CONTAINERS_PER_STEP: Final = 32
 This bounds how long a check can delay an attach.
 """
 
+log = structlog.get_logger(component="agent.dataplane")
+
 
 def reconcile(node: Reconciler, wanted: WantedState, *, defer: bool = False) -> ReconcileReport:
     """Bring the whole node into the wanted state, without touching what is already right.
@@ -43,7 +47,7 @@ def reconcile(node: Reconciler, wanted: WantedState, *, defer: bool = False) -> 
     node.networks.clear()
     node.inherited = Inherited()
     failures = node.inherited.failures
-    failures += _protect_encrypted(node, [net for net in wanted.networks if net.encrypted])
+    failures += _prepare_encrypted(node, [net for net in wanted.networks if net.encrypted])
     rejected = {failure.id for failure in failures}
     kept = {names.router_name(network.id) for network in wanted.networks}
     removed = tuple(router for router in node.kernel.routers() if router not in kept)
@@ -57,10 +61,12 @@ def reconcile(node: Reconciler, wanted: WantedState, *, defer: bool = False) -> 
     for requested in wanted.networks:
         if requested.id not in rejected:
             with _recording(failures, "network", requested.id):
-                found = node.kernel.watch_router(names.router_name(requested.id))
-                links[requested.id] = found
-                node.encryption.keep_protecting(requested.id, found.vnis)
+                links[requested.id] = node.kernel.watch_router(names.router_name(requested.id))
                 _load(node, requested, wanted, failures)
+    try:
+        node.encryption.move_devices()
+    except SwarmError as error:  # The routers' checks replace the devices, at the cost of a pause.
+        log.warning("ipsec.move_failed", reason=str(error))
     # A check removes the host's unused rules, so none may run before all networks are loaded.
     adopted: list[str] = []
     attached: list[str] = []
@@ -122,22 +128,20 @@ def _report(node: Reconciler, operations_before: int) -> ReconcileReport:
     return report
 
 
-def _protect_encrypted(node: Reconciler, networks: list[OverlayNetwork]) -> list[ReconcileFailure]:
-    """Set up IPsec for encrypted networks, and return the failures.
+def _prepare_encrypted(node: Reconciler, networks: list[OverlayNetwork]) -> list[ReconcileFailure]:
+    """Set up the IPsec namespace for encrypted networks, and return the failures.
 
-    On failure their routers are removed, because they might send clear text.
+    On failure their routers are removed, because their devices might be on the host.
     """
-    node.encryption.unfinished = {network.id: network.vnis for network in networks}
     node.encryption.take_over()
     try:
         for network in networks:
             node.encryption.require_support(network)
         if networks:
-            node.encryption.extend()
+            node.encryption.open()
     except SwarmError as error:
         for network in networks:
             node.kernel.remove_router(names.router_name(network.id))
-        node.encryption.unfinished.clear()
         return [ReconcileFailure("network", network.id, str(error)) for network in networks]
     return []
 
@@ -174,7 +178,9 @@ def _compare_links(node: Reconciler, network_id: str, links: RouterLinks) -> lis
     """
     network = node.networks[network_id]
     ports = links.endpoint_ids
-    is_complete = ports == network.endpoints.keys() and links.vnis == network.requested.vnis
+    is_complete = ports == network.endpoints.keys() and links.devices == set(
+        network.requested.devices
+    )
     missing = [endpoint for endpoint in network.endpoints.values() if endpoint.id not in ports]
     for endpoint in missing:
         network.remove_endpoint(endpoint.id)

@@ -8,6 +8,8 @@ agent never writes an entry. It only attaches the programs, and flushes the cach
 - ``router.c`` and ``host.c``: the programs with which packets skip routers and tunnels.
   ``sealed.c``: those with which they skip only a router.
   ``deploy/build_programs.py`` compiles them.
+- ``esp.c``: the programs with which ESP skips the host. :mod:`~agent.fastpath.esp_cache` attaches
+  them.
 - :mod:`~agent.fastpath.fastpath`: ``FastPath`` attaches, repairs and removes them.
 - :mod:`~agent.fastpath.loader`: loads them, unless :mod:`~agent.fastpath.stamps` show that a router
   has the right ones.
@@ -21,7 +23,8 @@ agent never writes an entry. It only attaches the programs, and flushes the cach
 See ``docs/internals/fast-path.md`` for details.
 """
 
+from agent.fastpath.esp_cache import IpsecEntrance
 from agent.fastpath.fastpath import UPLINK, FastPath, uplink_name
 from agent.fastpath.loader import Interfaces
 
-__all__ = ["UPLINK", "FastPath", "Interfaces", "uplink_name"]
+__all__ = ["UPLINK", "FastPath", "Interfaces", "IpsecEntrance", "uplink_name"]

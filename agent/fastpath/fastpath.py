@@ -17,8 +17,9 @@ from typing import Final
 
 import structlog
 
-from agent.fastpath import libbpf, tc, tracking, tunnels, underlay
+from agent.fastpath import esp_cache, libbpf, tc, tracking, tunnels, underlay
 from agent.fastpath.abilities import abilities
+from agent.fastpath.esp_cache import EspCache, IpsecEntrance
 from agent.fastpath.loader import OBJECTS, ONLY, Interfaces, Loader, RouterHooks
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import Link, RouteSocket
@@ -83,6 +84,7 @@ class FastPath:
         self._group = group
         self._host = -1
         self._loader: Loader | None = None
+        self._esp = EspCache(port)
         self._state = -1
         self._generation = 0
         self._underlay: Link | None = None
@@ -121,7 +123,7 @@ class FastPath:
             self.put_underlay(None)
 
     def _load(self, on_underlay: int | None, in_router: int | None) -> None:
-        if not all((PROGRAMS / name).exists() for name in OBJECTS):
+        if not all((PROGRAMS / name).exists() for name in (*OBJECTS, esp_cache.OBJECT)):
             raise FixableHostError(
                 "this installation was built without it",
                 "install clang and libbpf-dev, and then install Overswarm again",
@@ -137,6 +139,7 @@ class FastPath:
                 text = f"the kernel forbids its BPF programs {userns.IN_USER_NAMESPACE}"
                 raise FixableHostError(text, userns.USE_PRIVILEGED_HOST) from error
             raise FixableHostError(str(error), KERNEL) from error
+        self._esp.content = (PROGRAMS / esp_cache.OBJECT).read_bytes()
         self._state = self._loader.host.map("state")
         self._generation = _STATE.unpack(libbpf.lookup(self._state, ONLY, _STATE.size))[0]
         self.empty()
@@ -146,6 +149,7 @@ class FastPath:
         if self._loader is not None:
             self._loader.close()
         self._loader = None
+        self._esp.close()
 
     def empty(self) -> None:
         """Flush the cache, so that each connection's next packets take the ordinary path.
@@ -189,6 +193,11 @@ class FastPath:
                 underlay.check(netlink, link)
                 self._attached = link.index
                 underlay.attach(netlink, link.index, self._loader.host)
+
+    def put_ipsec(self, entrance: IpsecEntrance | None, link: Link | None) -> None:
+        """Let ESP skip the host between the underlay ``link`` and the IPsec namespace, if any."""
+        with self._attempt("encryption"):
+            self._esp.put(entrance, link)
 
     def disconnected(self, uplinks: Collection[str] | None) -> list[str]:
         """Return the routers whose uplink is missing on the host, or is needed and down.

@@ -49,7 +49,6 @@ _INGRESS = 0xFFFF_FFF2
 _EGRESS = 0xFFFF_FFF3
 _BLOCK: Final = 0xFFFF_FFFF  # TCM_IFINDEX_MAGIC_BLOCK
 _HANDLE: Final = 0x6F76
-_INFO: Final = PRIORITY << 16 | socket.htons(3)  # ETH_P_ALL
 _TCMSG: Final = struct.Struct("=4xIIII")  # interface, handle, parent, info
 
 
@@ -58,6 +57,11 @@ class Hook(NamedTuple):
 
     ifindex: int
     parent: int
+    priority: int = PRIORITY
+
+    @property
+    def info(self) -> int:
+        return self.priority << 16 | socket.htons(3)  # ETH_P_ALL
 
 
 SHARED_INGRESS: Final = Hook(_BLOCK, 1)
@@ -65,12 +69,12 @@ SHARED_EGRESS: Final = Hook(_BLOCK, 2)
 """The egress filter block that a router's ports share. It exists while any port uses it."""
 
 
-def ingress(index: int) -> Hook:
-    return Hook(index, _INGRESS)
+def ingress(index: int, priority: int = PRIORITY) -> Hook:
+    return Hook(index, _INGRESS, priority)
 
 
-def egress(index: int) -> Hook:
-    return Hook(index, _EGRESS)
+def egress(index: int, priority: int = PRIORITY) -> Hook:
+    return Hook(index, _EGRESS, priority)
 
 
 def add_qdisc(index: int, *, shared: bool = False) -> Message:
@@ -114,7 +118,7 @@ def delete_filter(hook: Hook) -> Message:
 
 
 def _filter(hook: Hook) -> bytes:
-    return _TCMSG.pack(hook.ifindex, _HANDLE, hook.parent, _INFO) + attribute(_KIND, "bpf")
+    return _TCMSG.pack(hook.ifindex, _HANDLE, hook.parent, hook.info) + attribute(_KIND, "bpf")
 
 
 def filters(netlink: NetlinkSocket, hook: Hook) -> list[bytes]:
@@ -126,7 +130,7 @@ def program_id(netlink: NetlinkSocket, hook: Hook) -> int | None:
     """Return the id of the program in our filter; None if there is no such filter."""
     for body in filters(netlink, hook):
         _, handle, _, info = _TCMSG.unpack_from(body)
-        if (handle, info) == (_HANDLE, _INFO):
+        if (handle, info) == (_HANDLE, hook.info):
             options = attributes(body, _TCMSG.size).get(_OPTIONS, b"")
             return to_int(attributes(options).get(_BPF_ID))
     return None

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 from agent.fastpath import libbpf, tc
@@ -28,8 +29,23 @@ class Place(NamedTuple):
     qdiscs: tuple[str, ...]
 
 
-EGRESS: Final = Place("to_underlay", 47, tc.egress, ("clsact",))
-INGRESS: Final = Place("from_underlay", 46, tc.ingress, ("clsact", "ingress"))
+class Places(NamedTuple):
+    """The places of a pair of programs. The next agent looks for ``egress``."""
+
+    egress: Place
+    ingress: Place
+
+
+def places(egress: str, ingress: str, priority: int = tc.PRIORITY) -> Places:
+    """Return the places for the programs with these names."""
+    return Places(
+        Place(egress, 47, partial(tc.egress, priority=priority), ("clsact",)),
+        Place(ingress, 46, partial(tc.ingress, priority=priority), ("clsact", "ingress")),
+    )
+
+
+TUNNELS: Final = places("to_underlay", "from_underlay")
+EGRESS, INGRESS = TUNNELS
 
 AFTER_UPGRADE: Final = (
     "it starts with the next boot,"
@@ -44,7 +60,7 @@ def has_tcx() -> bool:
     return False
 
 
-def find(netlink: RouteSocket) -> tuple[int, int | None]:
+def find(netlink: RouteSocket, pair: Places = TUNNELS) -> tuple[int, int | None]:
     """Find the interface with our programs, and return its index and ingress program id."""
     qdiscs = tc.qdiscs(netlink)
 
@@ -55,8 +71,8 @@ def find(netlink: RouteSocket) -> tuple[int, int | None]:
 
     candidates = dict(socket.if_nameindex()) if has_tcx() else qdiscs
     for index in candidates:
-        if program_id(index, EGRESS):
-            return index, program_id(index, INGRESS)
+        if program_id(index, pair.egress):
+            return index, program_id(index, pair.ingress)
     return 0, None
 
 
@@ -68,6 +84,11 @@ def check(netlink: RouteSocket, link: Link) -> None:
     """Raise HostError if the BPF programs cannot be attached to an interface."""
     if not is_ethernet(link):  # only an upgrade leaves a router unsealed there
         raise FixableHostError(f"{link.name} is not an Ethernet interface", AFTER_UPGRADE)
+    check_qdisc(netlink, link)
+
+
+def check_qdisc(netlink: RouteSocket, link: Link) -> None:
+    """Raise HostError if an interface's qdisc leaves no place for a program on its egress."""
     if not has_tcx() and tc.qdiscs(netlink).get(link.index, "clsact") != "clsact":
         raise FixableHostError(
             f"{link.name} has an 'ingress' qdisc",
@@ -76,12 +97,14 @@ def check(netlink: RouteSocket, link: Link) -> None:
         )
 
 
-def attach(netlink: RouteSocket, index: int, programs: libbpf.Programs) -> None:
+def attach(
+    netlink: RouteSocket, index: int, programs: libbpf.Programs, pair: Places = TUNNELS
+) -> None:
     """Attach, replace or move an interface's BPF programs, without a gap in between."""
     if not has_tcx():
         netlink.request(tc.add_qdisc(index))
     qdisc = tc.qdiscs(netlink).get(index)
-    for place in (EGRESS, INGRESS):  # The next agent looks for EGRESS, so attach it first.
+    for place in pair:
         program = programs.program(place.program)
         wanted = programs.program_id(place.program)
         in_tcx = tcx_id(index, place)
@@ -94,12 +117,12 @@ def attach(netlink: RouteSocket, index: int, programs: libbpf.Programs) -> None:
             libbpf.tcx_attach(index, place.tcx, program, in_tcx)
 
 
-def detach(netlink: RouteSocket, index: int) -> None:
+def detach(netlink: RouteSocket, index: int, pair: Places = TUNNELS) -> None:
     """Remove the programs from an interface, and a ``clsact`` qdisc that has no other filters."""
-    for place in (INGRESS, EGRESS):
+    for place in reversed(pair):
         if in_tcx := tcx_id(index, place):
             libbpf.tcx_detach(index, place.tcx, in_tcx)
-    hooks = (tc.ingress(index), tc.egress(index))
+    hooks = [place.hook(index) for place in reversed(pair)]
     netlink.request(*map(tc.delete_filter, hooks))
     if tc.qdiscs(netlink).get(index) == "clsact" and not any(
         tc.filters(netlink, hook) for hook in hooks

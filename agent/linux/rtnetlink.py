@@ -78,6 +78,7 @@ NETCONF_FORWARDING = 2
 _NETCONF_ALL = 0xFFFF_FFFF
 
 _IFF_UP: Final = 1
+_IFF_NOARP: Final = 0x80
 _IFLA_ADDRESS = 1
 _IFLA_IFNAME = 3
 _IFLA_MTU = 4
@@ -291,12 +292,13 @@ def set_link(
     index: int,
     *,
     up: bool = False,
+    without_arp: bool = False,
     mtu: int | None = None,
     mac: str | None = None,
     alias: str | None = None,
 ) -> Message:
     """Build a request that changes a link's settings."""
-    flags = _IFF_UP if up else 0
+    flags = (_IFF_UP if up else 0) | (_IFF_NOARP if without_arp else 0)
     body = _ifinfo(index, flags)
     if mtu is not None:
         body += attribute(_IFLA_MTU, mtu)
@@ -605,6 +607,7 @@ class Link:
     local: IPAddress | None = None
     source_ports: tuple[int, int] = (0, 0)
     learns: bool = False
+    uses_arp: bool = True
     bridge_port: PortSettings | None = None
     ipv6: bool = False
     counters: tuple[int, int, int, int] = (0, 0, 0, 0)
@@ -850,6 +853,7 @@ def parse_link(body: bytes) -> Link:
         index=index,
         name=to_text(attrs.get(_IFLA_IFNAME)),
         up=bool(flags & _IFF_UP),
+        uses_arp=not flags & _IFF_NOARP,
         mtu=to_int(attrs.get(_IFLA_MTU)),
         mac=attrs.get(_IFLA_ADDRESS, b"").hex(":"),
         alias=to_text(attrs.get(_IFLA_IFALIAS)),

@@ -24,7 +24,7 @@ from agent.flows.state import FlowsFile, State
 from agent.gossip import Gossip
 from agent.images.fetcher import ImageFetcher
 from agent.keeper.keeper import SocketKeeper
-from agent.keeper.kept_socket import KeptSocket
+from agent.keeper.kept_socket import EspSockets
 from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.lifecycle.supervision import cancel, supervise
 from agent.linux import privileges
@@ -115,7 +115,7 @@ class RunningMember:
             when ``problem`` changes.
         briefer: prepares the keeper process for stop orders.
         status: the state of the node as a whole.
-        esp_socket: holds the socket of encrypted networks between two data planes.
+        esp_sockets: hold the sockets of encrypted networks between two data planes.
         accepted: on the first run after init or join, resolved once a manager has accepted this
             node and networks and gossip run. Until then every failure is final.
         keeper: holds published ports between two runs.
@@ -139,7 +139,7 @@ class RunningMember:
         changes: Changes,
         briefer: KeeperBriefer,
         status: NodeStatus,
-        esp_socket: KeptSocket | None = None,
+        esp_sockets: EspSockets | None = None,
         accepted: asyncio.Future[None] | None = None,
         keeper: SocketKeeper | None = None,
         parts: MemberParts = MEMBER_PARTS,
@@ -153,7 +153,7 @@ class RunningMember:
         self._dns = dns
         self._keeper = keeper
         self._briefer = briefer
-        self._esp_socket = esp_socket
+        self._esp_sockets = esp_sockets
         self._runtime = runtime
         self._plugins = plugins
         self._accepted = accepted
@@ -552,7 +552,7 @@ class RunningMember:
             gone=self._endpoints_gone,
             routes_changed=self._routes_changed,
             problem_changed=self._changes.notify,
-            esp_socket=self._esp_socket,
+            esp_sockets=self._esp_sockets,
         )
         self._started_dataplane = self._dns.dataplane = dataplane
         group.create_task(dataplane.run())

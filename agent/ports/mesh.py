@@ -111,7 +111,7 @@ class _Ingress:
     def devices(self) -> dict[int, str]:
         """The names of the VXLAN devices, by the index of their subnet."""
         return {
-            position: names.vxlan_name(subnet.vni)
+            position: self.network.device(subnet.vni)
             for position, subnet in enumerate(self.network.subnets)
             if subnet.vni is not None
         }

@@ -11,7 +11,9 @@ DOCKER_BRIDGE: Final = re.compile(r"br-[0-9a-f]{12}|docker_gwbridge|docker\d+")
 ENGINE_BRIDGE: Final = re.compile(rf"{DOCKER_BRIDGE.pattern}|((cni-)?podman|cni)\d+")
 """The full names of bridges that Docker, Podman and CNI plugins create."""
 
-_OTHER_GUEST_INTERFACE: Final = re.compile(r"veth[0-9a-f]{7,8}|virbr\d+|ovmesh0|gw[0-9a-f]{12}")
+_OTHER_GUEST_INTERFACE: Final = re.compile(
+    r"veth[0-9a-f]{7,8}|virbr\d+|ovmesh0|ovesp0|gw[0-9a-f]{12}"
+)
 
 
 def is_guest_interface(name: str) -> bool:

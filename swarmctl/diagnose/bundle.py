@@ -11,6 +11,7 @@ import io
 import json
 import os
 import re
+import shlex
 import subprocess
 import tarfile
 import time
@@ -40,6 +41,7 @@ HOST_COMMANDS: Final = {
     "sockets": "ss -lntup",
     "ipsec-policies": "ip xfrm policy",  # "ip xfrm state" would reveal the keys
 }
+IPSEC_COMMAND: Final = "ip xfrm policy; cat /proc/net/xfrm_stat"
 LOG_COMMAND: Final = "journalctl --unit swarm --lines 10000 --no-pager --output cat"
 
 _SECRETS: Final = re.compile(
@@ -99,6 +101,9 @@ def _contents(client: Client, checks: Iterable[Check], run_dir: Path) -> Iterato
     for router in routers:
         yield f"routers/{router.name}/network.json", _network(router)
         yield f"routers/{router.name}/firewall.txt", _rules(router)
+        if router.name == "ipsec":
+            enter = shlex.join(["nsenter", f"--net={router}", "sh", "-c", IPSEC_COMMAND])
+            yield "routers/ipsec/policies.txt", _run(enter)
     yield "log.txt", _log(run_dir)
 
 

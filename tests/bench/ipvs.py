@@ -49,8 +49,8 @@ ENCRYPTED_NETWORK = ("network", "create", "--driver=overlay", "--opt=encrypted",
 ENCRYPTED_ROLES = {"client": "manager", "local": "manager", "remote": "worker"}
 """Where each service on the encrypted network runs."""
 ENCRYPTED_TARGETS = {
-    "two nodes": (1.0, 0.9, 0.85),
-    "virtual address, two nodes": (1.2, 0.9, 1.0),
+    "two nodes": (1.2, 1.1, 1.0),
+    "virtual address, two nodes": (1.2, 1.1, 1.0),
     "same node": (1.1, 1.05, 0.82),
 }
 """Against Docker Swarm: round trips, bulk data and new connections."""
@@ -230,7 +230,9 @@ def _address(netns: str) -> str:
 
 def _esp_bytes(lab: Lab, host: str) -> int:
     """Return the bytes that have passed through a host's security associations."""
-    states = _ip(str(lab.state.netns(host)), "-statistics", "xfrm", "state")
+    ours = lab.state.run_dir(host) / "netns/ipsec"
+    netns = ours if ours.exists() else lab.state.netns(host)
+    states = _ip(str(netns), "-statistics", "xfrm", "state")
     return sum(map(int, re.findall(r"lifetime current:\s+(\d+)\(bytes\)", states)))
 
 

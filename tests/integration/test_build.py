@@ -31,7 +31,7 @@ def test_without_a_compiler_it_warns_and_leaves_no_stale_programs(tmp_path: Path
         )
         return done.stderr, sorted(path.name for path in folder.glob("*.o"))
 
-    assert build() == ("", ["host.o", "router.o", "sealed.o"])
+    assert build() == ("", ["esp.o", "host.o", "router.o", "sealed.o"])
     assert bytes(tmp_path) not in (folder / "host.o").read_bytes()
     warning, objects = build(CLANG="/nonexistent")
     assert "building without the fast path" in warning

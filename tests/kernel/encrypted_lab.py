@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import socket
 import struct
 from collections import Counter
@@ -19,7 +20,7 @@ from agent.dataplane.drivers import ipsec, xfrm
 from agent.dataplane.plan.objects import IpsecPolicy, SecurityAssociation
 from agent.linux.netlink import NETLINK_XFRM, NLM_F_REPLACE, Message, NetlinkSocket, attribute
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.linux.netns import in_netns
+from swarm.linux.netns import in_netns, netns_exists
 from swarmctl.lab.hosts import port_name, run_in_netns
 from swarmctl.lab.processes import TIMEOUT_FACTOR
 
@@ -67,6 +68,14 @@ class EncryptedLab:
         result = self.lab.run(host, "sh", "-ec", script, stdin=stdin)
         assert result.returncode == 0, result.stderr
         return result.stdout
+
+    def ipsec_netns(self, host):
+        """Return the namespace with a host's IPsec. Docker and earlier releases use the host's."""
+        own = self.lab.state.run_dir(host) / "netns/ipsec"
+        return own if netns_exists(own) else self.lab.state.netns(host)
+
+    def in_ipsec(self, host, script):
+        return self.sh(host, f"nsenter --net={self.ipsec_netns(host)} sh -ec {shlex.quote(script)}")
 
     def open_only_documented_ports(self):
         for host in self.lab.state.hosts:
@@ -164,7 +173,7 @@ class EncryptedLab:
 
     def _objects(self, host, kind):
         state = self.lab.state
-        with in_netns(state.netns(host)):
+        with in_netns(self.ipsec_netns(host)):
             objects = ipsec.observe(ip_address(state.require(host).local_address))
             return [item for item in objects if isinstance(item, kind)]
 
@@ -206,10 +215,10 @@ class EncryptedLab:
             state = attribute(_REPLAY_ESN_VAL, head + bytes(window // 8))
         lifetime = attribute(_LTIME_VAL, struct.pack("=4Q", 0, count, 0, 0))
         body = xfrm.get_association(sa).body + bytes(24) + state + lifetime  # xfrm_aevent_id
-        with in_netns(self.lab.state.netns(host)), NetlinkSocket(NETLINK_XFRM) as netlink:
+        with in_netns(self.ipsec_netns(host)), NetlinkSocket(NETLINK_XFRM) as netlink:
             netlink.request(Message(_NEWAE, NLM_F_REPLACE, body))
 
     def replays_dropped(self, host):
         path = Path("/proc/thread-self/net/xfrm_stat")
-        words = run_in_netns(self.lab.state.netns(host), path.read_text).split()
+        words = run_in_netns(self.ipsec_netns(host), path.read_text).split()
         return int(words[words.index("XfrmInStateSeqError") + 1])

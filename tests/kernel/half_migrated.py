@@ -68,7 +68,9 @@ def test_addresses_the_mesh_and_encryption_work_across_both_kinds_of_nodes(monke
                     show(f"{url} answers")
 
         def encrypted_packets(host: str) -> int:
-            words = on(host, "ip", "-s", "xfrm", "state").replace("(", " ").split()
+            netns = lab.state.run_dir(host) / "netns/ipsec"
+            inside = ("nsenter", f"--net={netns}") if netns.exists() else ()
+            words = on(host, *inside, "ip", "-s", "xfrm", "state").replace("(", " ").split()
             counts = pairwise(words)
             return sum(
                 int(count) for count, unit in counts if unit == "packets)" and count.isdecimal()

@@ -51,6 +51,7 @@ def test_probes_find_blocked_esp_in_udp(world, network):
 
 
 @pytest.mark.release
+@pytest.mark.usefixtures("ordinary_path")
 def test_probes_find_blocked_protocol_50(world, network):
     check_probes(world, network, "meta l4proto 50", "ESP (IP protocol 50)", in_udp=False, v6=False)
 
@@ -62,7 +63,7 @@ def check_probes(world, network, match, name, *, in_udp, v6):
     rule = "nft 'table inet site { chain c { type filter hook %s priority 0; %s drop; }; }'"
     two.sh(rule % ("input", f"{match} meta length > 1000"))
     assert finding(one, two).fault == "mtu"
-    one.sh(rule % ("output", match))
+    one.sh(rule % ("output", f"oif != lo {match}"))
     check = finding(one, two)
     assert check.fault == "esp-blocked"
     assert "chain c of table inet site" in check.text
@@ -101,7 +102,8 @@ def check_host_ipsec(world, network, mode, *, in_udp, v6):
     add_host_ipsec(site, mode, 300_000)
     assert site.a.call(packets.ping_until, "10.0.1.3", 6 * SLOW), two.sh("cat /proc/net/xfrm_stat")
     for node, peer in ((one, two), (two, one)):
-        assert finding(node, peer).status == "ok"
+        check = finding(node, peer)
+        assert check.status == "ok", check.text
     site.capture()
     for client, server, address in ((site.a, site.b, "10.0.1.3"), (site.c, site.d, "10.0.2.3")):
         server.call(packets.serve, address)
@@ -117,13 +119,8 @@ def check_host_ipsec(world, network, mode, *, in_udp, v6):
 
 
 @pytest.mark.release
-def test_a_policy_with_our_priority_is_named_and_gets_no_plain_text(world, network):
+def test_the_priority_of_the_hosts_policy_does_not_matter(world, network):
     site = connected(world, network)
     add_host_ipsec(site, "tunnel", 0)
-    check = finding(site.one, site.two)
-    assert check.fault == "host-ipsec"
-    assert "'src 192.0.2.1/32 dst 192.0.2.2/32'" in check.text
-    site.one.stop()
-    site.one.sh("ip xfrm policy deleteall proto udp")
-    assert site.a.ping("10.0.1.3", timeout=0.5) == 0
-    assert "packets 1 " in site.one.sh("nft list chain inet overswarm-ipsec output")
+    assert site.a.call(packets.ping_until, "10.0.1.3", 6 * SLOW)
+    eventually(lambda: finding(site.one, site.two).status, "ok")

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import itertools
 import os
-import select
 import signal
-import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -18,13 +16,12 @@ import pytest
 from kernel.wiretap import Wiretap
 from netns.dataplane.test_docker import Engine, introduce
 from support.namespaces import dataplanes, packets, shell, wire
-from support.namespaces.conversations import ATTEMPTS, Conversation
+from support.namespaces.conversations import Conversation
 from support.namespaces.nat import translate
 from support.namespaces.overlay import Overlay
 from support.waiting import eventually
 
 from agent.dataplane import IpsecKey, WantedState
-from agent.dataplane.drivers import esp_socket
 from agent.dataplane.names import TUNNEL_TABLE
 from agent.dataplane.plan.ipsec_keys import spi
 from swarm.linux.netns import in_netns
@@ -79,25 +76,6 @@ class EncryptedNodes:
         assert talk.bypasses(self.routers), self.one.call(dataplanes.plane_fast_path)
         return talk
 
-    def send_cached(self, damage: Callable[[], object]) -> bool:
-        """Cause damage, and send datagrams on a cached connection; return whether they arrive.
-
-        On a slow machine, the entry from before the damage expires. A reply then creates another
-        one, so node one must still be able to receive.
-        """
-        with self.talk(udp=True) as talk, talk.tap(self.routers[:1]) as tap:
-            damage()
-            for attempt in range(ATTEMPTS):
-                secret = f"secret {attempt}".encode()
-                for _ in range(5):
-                    talk.client.send(secret)
-                if tap.was_bypassed():
-                    assert self.c.ping("10.0.2.3", count=2, timeout=SLOW) == 2  # behind them
-                    return secret in _queued(talk.server)
-                assert talk.arrives(reply=True, seconds=SLOW)
-                tap.was_bypassed()  # forget the reply
-        raise AssertionError("the connection does not stay cached")
-
     def capture(self) -> None:
         """Collect the frames between node one and the switch."""
         self.switch.call(packets.capture_start, "p1")
@@ -112,12 +90,6 @@ class EncryptedNodes:
     def wanted(self, node: Any) -> WantedState:
         wanted: WantedState = self.world.wanted(node, self.secret, self.plain)
         return wanted
-
-
-def _queued(sock: socket.socket) -> Iterator[bytes]:
-    """Yield the datagrams that have arrived."""
-    while select.select([sock], [], [], 0)[0]:
-        yield sock.recv(100)
 
 
 @pytest.mark.parametrize(
@@ -163,10 +135,11 @@ def check_wire(world, network, kind, v6, port, mtu) -> None:
         assert wire.spis(frames, two) == {spi(two, one, tag)}
     for node in (site.one, site.two):
         assert node.plane.check().drift == 0
-        shown = node.call(dataplanes.encryption)
-        assert shown.vnis == {SECRET}
+        shown = node.encryption()
+        assert node.sh("ip xfrm state; ip xfrm policy") == ""
         assert shown.associations == ((4 if v6 else 7) if kind == "esp" else 2)
-        assert shown.dropped_in == shown.dropped_out == 0
+        assert shown.dropped_in == 0
+        assert node.plane.peers()[0].received_bytes > 200_000
 
 
 def test_keys_rotate_under_traffic_without_loss(world, network, record_property) -> None:
@@ -188,7 +161,7 @@ def check_rotation(world, network, record_property, *, in_udp) -> None:
     site.b.call(packets.ping_start, "10.0.1.2", 0.01, 30.0)
     with site.talk(udp=True) as talk:
         for first, node in itertools.product(range(1, 6), (site.one, site.two)):
-            policy = partial(node.sh, "ip xfrm policy")
+            policy = partial(node.in_ipsec, "ip xfrm policy")
             before = policy()
             node.plane.set_keys(KEYS[first : first + 3])
             eventually(policy, before.__ne__)
@@ -209,13 +182,13 @@ def check_rotation(world, network, record_property, *, in_udp) -> None:
         assert wire.spis(frames, one) == {spi(one, two, key.tag) for key in KEYS[1:7]}
     record_property("frames", dict(wire.kinds(frames)))
     for node in (site.one, site.two):
-        errors = node.sh("grep -v '\t0$' /proc/net/xfrm_stat || true")
+        errors = node.in_ipsec("grep -v '\t0$' /proc/net/xfrm_stat || true")
         record_property("IPsec errors", errors)
     assert site.one.plane.check().drift == 0
     # In Docker's format:
     # Inbound: three live and three withdrawn keys, two forms of the SPI each. Outbound: the current
     # and three former ones.
-    eventually(lambda: site.one.call(dataplanes.encryption).associations, 2 if in_udp else 16)
+    eventually(lambda: site.one.encryption().associations, 2 if in_udp else 16)
 
 
 @pytest.mark.usefixtures("ordinary_path")
@@ -293,22 +266,17 @@ def check_third_member(world, network, record_property, *, v6: bool, port: int) 
         "{ type filter hook input priority -400; }'; "
         f"nft add rule inet admin in udp dport {port} accept"
     )
-    total = 0
 
     def attack() -> int:
-        """Inject all kinds of frames; return how many were of the encrypted network."""
+        """Inject all kinds of frames; return how many were of each network."""
         number = 0
         for source in (third.vtep, site.one.vtep):
             for cut in (0,) if v6 else (0, 8, 16, 24):
-                for net, prefix in ((SECRET, "10.0.1"), (PLAIN, "10.0.2")):
-                    middle = "01" if net == SECRET else "02"
-                    pair = tuple(f"02:42:0a:00:{middle}:{n:02x}" for n in (2, 3))
-                    inner = wire.datagram(f"{prefix}.2", f"{prefix}.3", pair, 7778)
-                    frames = wire.outer(
-                        source, site.two.vtep, macs, port, wire.vxlan(net, inner), cut
-                    )
+                for vni in (SECRET, PLAIN):
+                    frames = forged_frames(vni, source, site.two.vtep, macs, port, cut=cut)
                     third.call(packets.inject, "eth0", frames * 5)
-                    number += 5 if net == SECRET else 0
+                number += 5
+        assert third.ping(str(site.two.vtep), timeout=SLOW) == 1  # behind them
         return number
 
     for stage in ("before keys", "alone", "with peers"):
@@ -322,21 +290,23 @@ def check_third_member(world, network, record_property, *, v6: bool, port: int) 
         site.b.call(packets.udp_count_start, "10.0.1.3")
         site.d.call(packets.udp_count_start, "10.0.2.3")
         count = attack()
-        total += count
-        wait_for(site.two, total)
         plain = site.d.call(packets.finish, "count")
         assert len(plain) == count, f"{stage}: a plain network accepts the frames of all members"
         assert site.b.call(packets.finish, "count") == [], stage
         assert site.two.plane.counters(site.secret.id).rx_packets == before, stage
-        assert site.two.call(dataplanes.encryption).dropped_in == total, stage
+        assert site.two.encryption().dropped_in == 0, f"{stage}: they stay on the host"
         record_property(
             f"{stage}: injected, dropped, accepted by the plain network", (count, count, len(plain))
         )
 
 
-def wait_for(node: Any, dropped: int) -> None:
-    """Wait until a node has dropped this many frames."""
-    eventually(lambda: node.call(dataplanes.encryption).dropped_in, lambda count: count >= dropped)
+def forged_frames(vni, source, target, macs, port, hosts=(2, 3), cut=0) -> list[bytes]:
+    """Return a plain packet between two containers of a network, by their addresses' last bytes."""
+    subnet = 1 if vni == SECRET else 2
+    addresses = (f"10.0.{subnet}.{host}" for host in hosts)
+    pair = tuple(f"02:42:0a:00:{subnet:02x}:{host:02x}" for host in hosts)
+    inner = wire.datagram(*addresses, pair, 7778)
+    return wire.outer(source, target, macs, port, wire.vxlan(vni, inner), cut)
 
 
 def mac_of(node: Any) -> str:
@@ -361,85 +331,77 @@ def test_packets_in_esp_of_another_program_are_dropped(world: Overlay, network: 
         f"{state}; ip xfrm policy add dir out src {third.vtep} dst {site.two.vtep} proto udp "
         f"tmpl src {third.vtep} dst {site.two.vtep} proto esp reqid 7 mode transport"
     )
-    pair = ("02:42:0a:00:01:02", "02:42:0a:00:01:03")
-    payload = wire.vxlan(SECRET, wire.datagram("10.0.1.2", "10.0.1.3", pair, 7778))
     site.b.call(packets.udp_count_start, "10.0.1.3")
-    third.call(packets.send_payload, str(site.two.vtep), 4789, payload, 5)
-    wait_for(site.two, 5)
+    site.d.call(packets.udp_count_start, "10.0.2.3")
+    for vni in (SECRET, PLAIN):
+        (frame,) = forged_frames(vni, third.vtep, site.two.vtep, (mac_of(third),) * 2, 4789)
+        third.call(packets.send_payload, str(site.two.vtep), 4789, frame[42:], 5)
+    assert third.ping(str(site.two.vtep), timeout=SLOW) == 1  # behind them
+    assert len(site.d.call(packets.finish, "count")) == 5
     assert site.b.call(packets.finish, "count") == []
     assert site.two.plane.check().drift == 0
     assert "spi 0x00004242" in site.two.sh("ip xfrm state"), "the other program's association"
 
 
-DAMAGE = {
-    "inet table": ("nft delete table inet overswarm-ipsec", True),
-    "netdev table": ("nft delete table netdev overswarm-ipsec", True),
-    "all of nftables": ("nft flush ruleset", True),
-    "elements": ("nft flush set inet overswarm-ipsec secured", True),
-    "associations": ("ip xfrm state deleteall src 192.0.2.1", False),
-    "policies": ("ip xfrm policy flush", False),
-    "allow policy": (
-        "ip xfrm policy del dir out index "  # noqa: ISC004  # one command
-        "$(ip -s xfrm policy | sed -n 's/.*index \\([0-9]*\\) priority 0 .*/\\1/p' | head -1)",
-        False,
-    ),
-}
-KEEP_RECEIVING = (
-    "table inet site { chain c { type filter hook input priority 600; "
-    f"@th,64,8 0x80 udp dport 4789 udp dport set {esp_socket.PORTS[0]} udp checksum set 0; }}; }}"
-)
-"""Passes ESP in UDP to its socket in place of a deleted table, so that replies still arrive."""
+ON_HOST = "nft flush ruleset; ip xfrm policy flush; ip xfrm state flush"
+INSIDE = ("nft flush ruleset", "ip xfrm policy flush", "ip xfrm state flush")
+FORWARDING = "echo 1 | tee ipv4/ip_forward ipv4/conf/all/accept_local ipv6/conf/all/forwarding"
 
 
-def test_each_layer_protects_without_the_other(world, network, record_property) -> None:
-    """While the agent is paused, and finally while it is dead; the next one repairs both layers.
-
-    No keeper holds a socket here, so this uses Docker's format.
-    """
-    site = EncryptedNodes(world, network, in_udp=False)
-    check_damage(site, record_property)
-    site.one = world.kill(site.one)
-    assert site.send_cached(partial(site.one.sh, "nft flush ruleset"))
-    site.one.sh("ip xfrm state flush; ip xfrm policy deleteall src 192.0.2.1/32")
-    assert site.a.ping("10.0.1.3", timeout=0.2) == 0
-    site.one.start()
-    site.one.plane.set_keys(KEYS[:3])
-    assert site.one.plane.reconcile(site.wanted(site.one)).operations > 0
-    assert site.one.plane.check().drift == 0
-    assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
+def test_no_combination_of_flushes_leaks(world, network) -> None:
+    """No keeper holds a socket here, so this uses Docker's format."""
+    check_flushes(EncryptedNodes(world, network, in_udp=False))
 
 
 @pytest.mark.release
-def test_each_layer_protects_esp_in_udp(world, network, record_property) -> None:
-    check_damage(EncryptedNodes(world, network), record_property)
+@pytest.mark.parametrize("v6", [False, True])
+def test_no_combination_of_flushes_leaks_beside_esp_in_udp(world, network, v6) -> None:
+    check_flushes(EncryptedNodes(world, network, v6=v6))
 
 
-def check_damage(site: EncryptedNodes, record_property: Any, host_rules: str = "") -> None:
-    """Cause each kind of damage while a connection is cached and the agent cannot repair it.
+def check_flushes(site: EncryptedNodes) -> None:
+    """Flush a forwarding host under a cached connection, with and finally without an agent."""
 
-    ``host_rules`` are loaded again each time, because a flush removes them.
-    """
+    def flush(on_host: bool, inside: Iterable[str]) -> None:
+        for netns, commands in ((site.one.netns, [ON_HOST] * on_host), (site.one.ipsec, inside)):
+            if script := "; ".join(commands):
+                with in_netns(netns):
+                    shell.sh(script)
+        for _ in range(5):
+            talk.client.send(b"secret")
+        site.a.call(packets.send_payload, "10.0.1.3", 7778, b"secret")
+        assert site.c.ping("10.0.2.3", timeout=SLOW) == 1  # behind them
 
-    def damage(command: str) -> None:
-        with in_netns(site.one.netns):
-            shell.sh(f"{command}; nft '{host_rules}{KEEP_RECEIVING}'")
-
-    site.world.gossip()
-    assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
-    for what, (command, passes) in DAMAGE.items():
-        with _paused(site.one):
-            assert site.send_cached(partial(damage, command)) is passes, what
-            site.capture()
-            answers = site.a.ping("10.0.1.3", count=3, timeout=SLOW if passes else 0.1)
-            kinds = wire.kinds(site.frames())
-        record_property(what, (answers, dict(kinds)))
-        assert not site.wiretap.take_leaks(), what
-        assert answers == (3 if passes else 0), what
-        assert (kinds["esp"] + kinds["esp-in-udp"] > 0) is passes, what
+    def repair() -> None:
         site.one.plane.check()
         site.world.await_associations()
-        assert site.one.plane.check().drift == 0, what
-        assert site.a.ping("10.0.1.3", timeout=SLOW) == 1, what
+        assert site.a.call(packets.ping_until, "10.0.1.3", 6 * SLOW)
+
+    site.world.gossip()
+    site.one.sh(f"cd /proc/sys/net; {FORWARDING}")
+    with site.talk(udp=True) as talk:
+        for on_host, *chosen in itertools.product((False, True), repeat=1 + len(INSIDE)):
+            with _paused(site.one):
+                flush(on_host, itertools.compress(INSIDE, chosen))
+            assert not site.wiretap.take_leaks(), (on_host, chosen)
+            repair()
+        assert site.one.plane.check().drift == 0
+        site.one = site.world.kill(site.one)
+        flush(on_host=True, inside=INSIDE)
+        assert not site.wiretap.take_leaks()
+
+        # The control: only the TTL keeps the packets in now.
+        site.one.in_ipsec(
+            "cd /proc/sys/net; echo 9 | tee ipv4/ip_default_ttl ipv6/conf/esp0/hop_limit"
+        )
+        flush(on_host=False, inside=())
+        assert site.wiretap.take_leaks()
+    site.one.start()
+    site.one.plane.set_keys(KEYS[:3])
+    assert site.one.plane.reconcile(site.wanted(site.one)).operations > 0
+    site.wiretap.take_leaks()
+    repair()
+    assert site.one.plane.check().drift == 0
 
 
 @contextmanager
@@ -456,11 +418,11 @@ def test_removed_rules_are_restored_at_once(watching: None, world: Overlay, netw
     """Without waiting for the next check, which is an hour away."""
     site = EncryptedNodes(world, network)
     world.gossip()
-    for command in ("nft flush ruleset", "ip xfrm policy flush", "ip xfrm state flush"):
-        site.one.sh(command)
+    for run, command in ((site.one.sh, ON_HOST), *((site.one.in_ipsec, it) for it in INSIDE)):
+        run(command)
         eventually(
-            lambda: site.one.call(dataplanes.encryption),
-            lambda shown: (shown.vnis, len(shown.peers), shown.associations) == ({SECRET}, 1, 2),
+            site.one.encryption,
+            lambda shown: (len(shown.peers), shown.associations) == (1, 2),
         )
         assert site.a.call(packets.ping_until, "10.0.1.3", 30.0)
         site.talk().close()
@@ -520,7 +482,7 @@ def test_a_network_changes_between_plain_and_encrypted(world, network, request) 
         for node in nodes:
             left = node.sh("ip xfrm state; ip xfrm policy; nft list tables")
             left = left.replace(f"table inet {TUNNEL_TABLE}\n", "")  # every node has this one
-            assert bool(left) is encrypted, left
+            assert bool(left) is node.encryption().exists is encrypted, left
             assert node.plane.check().drift == 0
     probe = partial(site.one.call, dataplanes.send_encrypted_probe, SECRET, site.two.vtep)
     eventually(probe, True)

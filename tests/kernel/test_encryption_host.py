@@ -7,10 +7,11 @@ from dataclasses import replace
 
 import pytest
 from kernel.test_encryption import KEYS, SECRET, SLOW, EncryptedNodes
+from kernel.wiretap import Wiretap
 from support.namespaces import dataplanes, packets, wire
 from support.waiting import eventually
 
-from agent.dataplane.drivers import esp_socket
+from agent.dataplane.names import ESP_PORT
 from swarm.linux.netns import in_netns
 
 
@@ -21,7 +22,7 @@ def set_rules(place, hook, rules, family="inet"):
 
 
 def ipsec_errors(node, name):
-    return int(node.sh(f"grep -w {name} /proc/net/xfrm_stat").split()[1])
+    return int(node.in_ipsec(f"grep -w {name} /proc/net/xfrm_stat").split()[1])
 
 
 def test_icmp_errors_quote_no_plain_text(world, network):
@@ -35,33 +36,22 @@ def test_icmp_errors_quote_no_plain_text_in_any_format(world, network, in_udp, v
 
 
 def check_icmp_errors(site):
+    """The host never sees a decrypted packet, and the namespace's own errors do not get out."""
     site.world.gossip()
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     receiver = site.two
-    receiver.sh("cd /proc/sys/net; echo 0 >ipv4/icmp_ratelimit; echo 0 >ipv6/icmp/ratelimit")
-    reject = f"udp dport {site.port} @th,64,8 8 @th,96,24 {SECRET} reject"
-
-    def dropped():
-        return receiver.call(dataplanes.encryption).dropped_out
-
-    def provoke_error():
-        before = dropped()
-        site.a.call(packets.send_payload, "10.0.1.3", 7778, b"password")
-        eventually(dropped, lambda count: count > before)
-        assert not site.wiretap.take_leaks()
-
-    for hook in ("prerouting", "input"):
-        set_rules(receiver, hook, reject)
-        provoke_error()
-    receiver.sh("nft flush chain inet overswarm-ipsec output")  # the other table suffices
-    provoke_error()
-    receiver.sh("nft flush set netdev overswarm-ipsec vnis")  # as if it had left the network
-    provoke_error()
-
-    # Without both tables' rules, the wiretap must find the leak.
-    receiver.sh("nft delete table netdev overswarm-ipsec")
+    reject = f"udp dport {site.port} @th,64,8 8 @th,96,24 {SECRET} counter reject"
+    set_rules(receiver, "prerouting", reject)
+    assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
+    assert "packets 0 " in receiver.sh("nft list table inet site")
+    chain = f"chain c {{ type filter hook input priority 10; {reject}; }}"
+    receiver.in_ipsec(f"nft 'table inet site {{ {chain}; }}'")
+    inside = Wiretap(receiver.netns, "ovesp0")
+    inside.forbid(b"password")
     site.a.call(packets.send_payload, "10.0.1.3", 7778, b"password")
-    eventually(site.wiretap.take_leaks, lambda leaks: b"password" in b"".join(leaks))
+    eventually(inside.take_leaks, bool)
+    assert site.c.ping("10.0.2.3", timeout=SLOW) == 1
+    assert not site.wiretap.take_leaks()
 
 
 @pytest.mark.usefixtures("ordinary_path")
@@ -72,7 +62,7 @@ def test_only_members_reach_the_esp_socket(world, network):
     world.gossip()
     target = str(site.one.vtep)
     unknown_spi = b"\x80" + b"a" * 63
-    for port in (site.port, esp_socket.PORTS[0]):
+    for port in (site.port, ESP_PORT):
         for sender in (local, remote, *site.others):
             assert sender.ping(target, timeout=SLOW) == 1
             sender.call(packets.send_payload, target, port, unknown_spi)
@@ -102,12 +92,32 @@ def test_the_hosts_tunnel_may_use_the_same_source_ports(world, network):
     assert site.a.ping("10.0.1.3", timeout=SLOW) == 1
     assert site.one.plane.check().drift == 0
 
-    # The narrower blocking policy still protects the network on its own.
-    site.one.stop()
-    site.one.sh(f"ip xfrm policy deleteall src {site.one.vtep}/32; nft flush ruleset")
-    blocked = ipsec_errors(site.one, "XfrmOutPolBlock")
-    assert site.a.ping("10.0.1.3", timeout=0.2) == 0
-    assert ipsec_errors(site.one, "XfrmOutPolBlock") > blocked
+
+@pytest.mark.release
+def test_a_host_that_does_not_track_the_tunnel(world, network):
+    site = EncryptedNodes(world, network)
+    for node in (site.one, site.two):
+        for hook in ("prerouting", "output"):
+            chain = (
+                f"chain {hook} {{ type filter hook {hook} priority raw; udp dport 4789 notrack; }}"
+            )
+            node.sh(f"nft 'table inet untracked {{ {chain}; }}'")
+    world.gossip()
+    site.talk().close()
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("in_udp", [True, False])
+def test_ipv4_packets_are_fragmented_until_a_probe_finds_a_smaller_mtu(world, network, in_udp):
+    site = EncryptedNodes(world, network, in_udp=in_udp, v6=False)
+    for node, peer in ((site.one, site.two), (site.two, site.one)):
+        node.call(dataplanes.pause_path_probes)
+        node.sh(f"ip route add {peer.vtep} dev eth0 mtu 1400")
+    world.gossip()
+    site.b.call(packets.serve, "10.0.1.3")
+    site.capture()
+    assert site.a.call(packets.fetch, "10.0.1.3", 50_000, timeout=30)[1] == 50_000
+    assert max(map(len, site.frames())) <= 1414
 
 
 @pytest.mark.release

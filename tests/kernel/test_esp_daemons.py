@@ -22,6 +22,7 @@ from support.docker.mixed import engines_in, require_engine
 from support.lab import failover, releases
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
+from support.manual import example
 from support.namespaces import packets
 from support.waiting import eventually
 
@@ -33,6 +34,7 @@ from swarmctl.lab.state import Nat
 pytestmark = pytest.mark.timeout(1200)
 
 PAIR = ("m1", "w1")
+LEFT_ON_HOST = "ip xfrm state; ip xfrm policy; ss -Huan 'sport >= 61400'"
 
 
 @pytest.fixture
@@ -65,14 +67,16 @@ def cross_the_32_bit_counter(site):
         site.set_counter(host, spi, 2**32 - 10)
     assert site.ping(*PAIR, count=20) == 20
     assert site.sending(*PAIR).spi == spi
-    shown = site.sh("w1", f"ip xfrm state list spi {spi:#x}")
+    shown = site.in_ipsec("w1", f"ip xfrm state list spi {spi:#x}")
     assert " seq-hi 0x1," in shown
     assert re.search(r"aead rfc4106\(gcm\(aes\)\) 0x\w{40} 128\n", shown)
 
 
 def pass_a_sequence_number_that_looks_like_a_vni(site):
-    listing = site.sh("m1", "nft list set inet overswarm-ipsec secured")
-    vni = max(int(word, 0) for word in re.search(r"elements = {(.*)}", listing)[1].split(","))
+    links = site.sh(
+        "m1", f"for n in {site.ipsec_netns('m1').parent}/*; do nsenter --net=$n ip l; done"
+    )
+    vni = int(re.search(r"vx-s(\w+)", links)[1], 16)
     site.set_counter("m1", site.sending(*PAIR).spi, vni << 8)
     assert site.ping(*PAIR, count=3) == 3
 
@@ -163,7 +167,7 @@ def test_only_the_documented_ports_are_needed(lab):
             lab.start("w1")
             lab.await_ready("m1", 2)
         assert site.sending(*PAIR) == before
-        site.sh("w1", "ip xfrm state flush")
+        site.in_ipsec("w1", "ip xfrm state flush")
         site.await_connection()
         assert site.sending(*PAIR) != before
     assert kinds["esp"] == 0
@@ -191,19 +195,22 @@ def test_failures_behind_nat(lab):
         show("the manager is down")
         lab.kill("m1", number=signal.SIGSTOP, manager_only=True)
         for host in PAIR:
-            for command in ("ip xfrm state flush", "ip xfrm policy flush", "nft flush ruleset"):
-                site.sh(host, command)
+            for command in ("ip xfrm state flush", "ip xfrm policy flush"):
+                site.in_ipsec(host, command)
                 site.await_connection()
+            site.sh(host, "nft flush ruleset")
+            site.await_connection()
         lab.pause("w1")
         processes.send_signal(keepers(lab, "w1"), signal.SIGKILL)
         lab.kill("w1")
-        site.sh("w1", "ip xfrm state flush; ip xfrm policy flush; nft flush ruleset")
+        site.in_ipsec("w1", "ip xfrm state flush; ip xfrm policy flush; nft flush ruleset")
+        site.sh("w1", "nft flush ruleset")
         lab.start("w1")
         site.await_connection()
         lab.kill("m1", number=signal.SIGCONT, manager_only=True)
         show("a blocked port causes no fallback")
         site.on_the_wire("m1", "udp dport 4789 drop")
-        site.sh("w1", "ip xfrm state flush")
+        site.in_ipsec("w1", "ip xfrm state flush")
         assert site.ping("w1", "m1", count=5, timeout=1.0) == 0
         assert all(sa.udp_port for host in PAIR for sa in site.associations(host))
         site.on_the_wire("m1", "")
@@ -237,7 +244,8 @@ def test_ipv6_another_port_a_reboot_and_a_small_path_mtu(lab):
         assert site.ping(*PAIR, size=1336) == 1
     assert kinds["esp"] == kinds["fragment"] == 0
     assert lab.run("w1", "swarm", "rm", "-f", "rebootedw1").returncode == 0
-    leftovers = "ip xfrm state; ip xfrm policy; ss -Huan 'sport >= 61400'"
+    listings = f"ip link; nft list tables; ls {lab.state.run_dir('w1')}/netns"
+    leftovers = f"{{ {listings}; }} | sed -En '/ovesp|overswarm-esp|ipsec/p'"
     eventually(lambda: site.sh("w1", leftovers), "", seconds=SECONDS)
 
 
@@ -284,7 +292,8 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(
         site.transfer("d1", "w1")
         exhaust_dockers_format(site)
         show("going back")
-        go_back(site, "w1", release_without_esp_in_udp, through=previous_release)
+        restore(site, "w1", previous_release)
+        go_back(site, "w1", release_without_esp_in_udp)
         site.await_format(*PAIR, in_udp=False)
         site.await_connection()
         site.transfer()
@@ -294,17 +303,21 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(
 
 
 @pytest.mark.release
-def test_the_last_release_is_upgraded_and_restored_without_loss(lab, previous_release):
+def test_the_last_release_is_upgraded_without_loss_and_restored(lab, previous_release):
     with previous_release.daemons():
         lab.build(PAIR)
     site = connect(lab)
-    downgrade = partial(releases.downgrade, release=previous_release)
-    with site.connections(PAIR) as use_connection, site.without_loss():
-        for install, host in (releases.upgrade, "m1"), (releases.upgrade, "w1"), (downgrade, "w1"):
-            install(lab, host)
-            lab.await_ready("m1", 2)
-            site.rotate_keys()
-            use_connection()
+    with site.connections(PAIR) as use_connection:
+        with site.without_loss():
+            for host in PAIR:
+                releases.upgrade(lab, host)
+                lab.await_ready("m1", 2)
+                site.rotate_keys()
+                use_connection()
+                eventually(partial(site.sh, host, LEFT_ON_HOST), "", seconds=SECONDS)
+        restore(site, "w1", previous_release)
+        site.rotate_keys()
+        use_connection()
 
 
 @pytest.mark.release
@@ -338,8 +351,9 @@ def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
             eventually(partial(fast_path, "w1"), bool, seconds=SECONDS)
         lab.await_ready("m1", 2)
         assert site.is_cached(talk, "w1")
+        restore(site, "w1", previous_release)
         with site.without_loss(), chatting(talk):
-            go_back(site, "w1", release_without_encrypted_cache, through=previous_release)
+            go_back(site, "w1", release_without_encrypted_cache)
             lab.await_ready("m1", 2)
             site.rotate_keys()
             use_connection()
@@ -351,9 +365,17 @@ def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
             use_connection()
 
 
-def go_back(site, host, release, *, through):
-    """Downgrade to a release before 0.8.0 in two steps, as the changelog prescribes."""
-    releases.downgrade(site.lab, host, through)
+def restore(site, host, release):
+    """Downgrade to 0.12.0, as the changelog prescribes."""
+    releases.downgrade(site.lab, host, release)
+    site.sh(host, example("remove-esp-tables"))
+    site.lab.await_ready("m1", len(site.lab.state.hosts))
+    site.await_connection()
+    assert site.ipsec_netns(host) == site.lab.state.netns(host)
+
+
+def go_back(site, host, release):
+    """Downgrade from 0.12.0 to a release before 0.8.0."""
     eventually(lambda: "set secured" in site.sh(host, "nft list sets"), False, seconds=SECONDS)
     releases.downgrade(site.lab, host, release)
 

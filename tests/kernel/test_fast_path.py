@@ -13,7 +13,7 @@ from ipaddress import ip_address
 from typing import Any
 
 import pytest
-from kernel.test_encryption import PLAIN, SECRET, EncryptedNodes, mac_of
+from kernel.test_encryption import KEYS, PLAIN, SECRET, EncryptedNodes, mac_of
 from netns.dataplane import test_fast_path as dataplane
 from netns.fastpath import test_balancer as balancer
 from netns.fastpath import test_mesh as mesh
@@ -48,15 +48,18 @@ def _forgery(site: EncryptedNodes, talk: Conversation, vni: int) -> bytes:
     return frame
 
 
-def _forgery_arrives(site: EncryptedNodes, vni: int) -> bool:
+def _forgery_arrives(site: EncryptedNodes, vni: int, *, inside: bool = False) -> bool:
     """Return whether a forged packet of a cached connection reaches the server."""
     with site.talk(udp=True) as talk, talk.tap(site.routers[1:]) as tap:
         frame = _forgery(site, talk, vni)
         for _ in range(ATTEMPTS):
             talk.exchange(rounds=2)  # renews an expired entry
             tap.was_bypassed()  # forget these packets
-            with in_netns(site.switch.netns):
-                packets.inject("p2", [frame])
+            with in_netns(site.two.netns if inside else site.switch.netns):
+                if inside:
+                    packets.inject("ovesp0", [wire._mac("02:6f:76:00:00:01") + frame[6:]])
+                else:
+                    packets.inject("p2", [frame])
             talk.client.send(b"end")
             if talk.server.recv(100) == b"forged":
                 return True
@@ -77,16 +80,14 @@ def check_cached_connections(world: Overlay, network: Any, *, in_udp: bool) -> N
     assert site.one.call(dataplanes.plane_fast_path) == "on"
 
     assert not _forgery_arrives(site, SECRET)
-    assert site.two.call(dataplanes.encryption).dropped_in > 0
     assert not _forgery_arrives(site, PLAIN)
-    site.two.sh("nft flush chain inet overswarm-ipsec input-guard")
-    assert _forgery_arrives(site, SECRET), "only the guard has stopped it"
+    site.two.in_ipsec("nft flush ruleset")
+    assert not _forgery_arrives(site, SECRET)
+    assert _forgery_arrives(site, SECRET, inside=True), "it only lacks a way in"
 
-    # A cached packet keeps its socket, with that socket's owner, mark and IPsec policy. The host
-    # now looks up the route a second time, and only its IPsec policy is left as a guard.
+    # A cached packet keeps its socket, with that socket's owner, mark and IPsec policy.
     site.one.sh(
-        "nft 'table ip t { chain c { type route hook output priority -150; meta mark set 7; }; }';"
-        "nft delete table netdev overswarm-ipsec; nft flush chain inet overswarm-ipsec output"
+        "nft 'table ip t { chain c { type route hook output priority -150; meta mark set 7; }; }'"
     )
     bypass = bytearray(168)  # struct xfrm_userpolicy_info: allow, without templates
     struct.pack_into("=H", bypass, 40, socket.AF_INET)
@@ -108,8 +109,9 @@ def test_cached_connections_stay_inside_dockers_format(world, network, supported
 
 
 @pytest.mark.release
-def test_an_underlay_that_is_not_ethernet(world: Overlay, network: Any, supported: None) -> None:
-    net = network(1)
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_an_underlay_that_is_not_ethernet(world, network, supported, encrypted) -> None:
+    net = network(1, encrypted=encrypted)
     nodes = world.pair(planes=0)
     for node, (own, other) in zip(nodes, ((1, 2), (2, 1)), strict=True):
         node.sh(
@@ -118,6 +120,7 @@ def test_an_underlay_that_is_not_ethernet(world: Overlay, network: Any, supporte
             f"ip addr add {node.vtep}/24 dev vpn"
         )
         node.start()
+        node.plane.set_keys(KEYS[:3])
         node.plane.put_network(net)
     a, b = world.attach(nodes[0], net, "10.0.1.2/24"), world.attach(nodes[1], net, "10.0.1.3/24")
     world.gossip()

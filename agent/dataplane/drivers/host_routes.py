@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from agent.dataplane.names import DEVICE_GROUP
+from agent.dataplane.names import DEVICE_GROUP, IPSEC_DEVICE
 from agent.linux.rtnetlink import LOOPBACK, RTN_UNICAST, Link, RouteEntry, RouteSocket
 from swarm.contract import MESH_DEVICE
 from swarm.settings.routes import HostRoute, encode_routes
@@ -23,7 +23,7 @@ Wider routes act as default routes, such as the two /1 routes of a VPN client.
 
 def is_ours(link: Link) -> bool:
     """Return whether the agent created one of the host's interfaces."""
-    return link.group == DEVICE_GROUP or link.name == MESH_DEVICE
+    return link.group == DEVICE_GROUP or link.name in {MESH_DEVICE, IPSEC_DEVICE}
 
 
 def host_routes() -> tuple[HostRoute, ...]:

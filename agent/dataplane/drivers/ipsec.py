@@ -1,4 +1,4 @@
-"""Reads and changes the host's IPsec policies and associations, and tests kernel support."""
+"""Reads and changes a namespace's IPsec policies and associations, and tests kernel support."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from agent.dataplane.drivers import host_ipsec, xfrm
-from agent.dataplane.drivers.host_ipsec import HostPolicy
+from agent.dataplane.drivers import xfrm
 from agent.dataplane.model import DataplaneSettings, IpsecKey
 from agent.dataplane.plan import firewall, ipsec_keys, ipsec_rules
+from agent.dataplane.plan.ipsec_rules import Wiring
 from agent.dataplane.plan.objects import Delete, IpsecPolicy, Operation, Put, SecurityAssociation
 from agent.linux import privileges
 from agent.linux.netlink import NETLINK_XFRM, Message, NetlinkError, NetlinkSocket
+from agent.linux.rtnetlink import LOOPBACK
 from swarm.errors import ConflictError, HostError, InvariantError
 from swarm.linux.netns import in_new_netns
 from swarm.linux.nftables import Nftables
@@ -42,31 +43,11 @@ def observe(vtep: IPAddress) -> Iterator[IpsecPolicy | SecurityAssociation]:
             return
         raise
     with netlink:
-        bodies = netlink.dump(xfrm.ALL_POLICIES)
-        others = list(host_ipsec.parse(bodies))
-        for body in bodies:
-            policy = xfrm.parse_policy(body)
-            if policy is not None:
-                yield replace(
-                    policy, outdated=xfrm.outer_templates(body) != _host_templates(policy, others)
-                )
+        yield from filter(None, map(xfrm.parse_policy, netlink.dump(xfrm.ALL_POLICIES)))
         for body in netlink.dump(xfrm.ALL_ASSOCIATIONS):
             association = xfrm.parse_association(body, vtep)
             if association is not None:
                 yield association
-
-
-def host_policies() -> list[HostPolicy]:
-    """Return the outbound policies of other programs."""
-    with NetlinkSocket(NETLINK_XFRM) as netlink:
-        return list(host_ipsec.parse(netlink.dump(xfrm.ALL_POLICIES)))
-
-
-def _host_templates(policy: IpsecPolicy, others: Sequence[HostPolicy]) -> bytes:
-    if policy.spi is None or policy.local is None or policy.remote is None:
-        return b""
-    displaced = host_ipsec.displaced(others, policy.local, policy.remote, policy.port)
-    return displaced.templates if displaced else b""
 
 
 def apply(settings: DataplaneSettings, operations: Sequence[Operation]) -> None:
@@ -81,18 +62,17 @@ def apply(settings: DataplaneSettings, operations: Sequence[Operation]) -> None:
             if creates:
                 _create_associations(netlink, settings.source, batch)
             else:
-                others = host_policies() if any(isinstance(step, Put) for step in batch) else []
-                _request(netlink, batch, [_message(step, others) for step in batch])
+                _request(netlink, batch, list(map(_message, batch)))
 
 
 def _creates_association(operation: Operation) -> bool:
     return isinstance(operation, Put) and isinstance(operation.object, SecurityAssociation)
 
 
-def _message(operation: Operation, others: Sequence[HostPolicy]) -> Message:
+def _message(operation: Operation) -> Message:
     match operation:
         case Put(IpsecPolicy() as policy):
-            return xfrm.put_policy(policy, _host_templates(policy, others))
+            return xfrm.put_policy(policy)
         case Delete(IpsecPolicy() as policy):
             return xfrm.delete_policy(policy)
         case Delete(SecurityAssociation() as association):
@@ -157,14 +137,17 @@ def check_support(settings: DataplaneSettings) -> None:
             if number not in _UNSUPPORTED:
                 raise
             raise HostError(_unsupported(settings, str(error))) from error
-        tables = ipsec_rules.ipsec_tables(settings.port, None)
+        can_rewrite = privileges.can_rewrite_headers()
+        usable = replace(settings, esp_in_udp=settings.esp_in_udp and can_rewrite)
+        wiring = Wiring(settings=usable, link=LOOPBACK, can_rewrite=can_rewrite, can_log=False)
+        tables = (*ipsec_rules.host_tables(wiring), ipsec_rules.namespace_table(wiring))
         try:
             with Nftables() as nft:
                 nft.run("\n".join(firewall.command(table, put=True) for table in tables))
         except HostError as error:
             raise HostError(
                 f"the kernel rejects the nftables rules of encrypted networks ({error}); it needs "
-                "CONFIG_NFT_XFRM and CONFIG_NF_TABLES_NETDEV"
+                f"{ipsec_rules.KERNEL_OPTIONS}"
             ) from error
 
 

@@ -1,7 +1,6 @@
 """Encodes and decodes XFRM netlink messages for IPsec. This module does no I/O.
 
-Our policies are recognised by their selector: UDP from the source ports of encrypted networks. They
-do not use an nftables mark, because flushing the ruleset would then turn encryption off. Our
+Our policies are recognised by their selector: UDP from the source ports of encrypted networks. Our
 associations are recognised by their ``reqid``.
 
 Source: Linux ``include/uapi/linux/xfrm.h``. Integers are in host byte order, except for
@@ -75,7 +74,7 @@ _POLICY_ID = struct.Struct("=56sIB3x")  # xfrm_userpolicy_id
 _ALGORITHM = struct.Struct("=64sII")  # xfrm_algo_aead: name, key bits, ICV bits
 _ENCAP = struct.Struct("=H4s18x")  # xfrm_encap_tmpl: type, ports
 _REPLAY = struct.Struct("=I16xI")  # xfrm_replay_state_esn: words of the bitmap, window
-_PACKETS = struct.Struct("=168xQ")  # xfrm_usersa_info: curlft.packets
+_CARRIED = struct.Struct("=160xQQ")  # xfrm_usersa_info: curlft.bytes and curlft.packets
 _SELECTOR_SIZE: Final = 56
 _SA_SIZE: Final = 224
 _POLICY_SIZE: Final = 168
@@ -109,11 +108,8 @@ def _selector(policy: IpsecPolicy) -> bytes:
     )
 
 
-def put_policy(policy: IpsecPolicy, outer: bytes = b"") -> Message:
-    """Return the request that creates a policy, or atomically replaces one with its selector.
-
-    ``outer`` holds further templates, which are applied after the policy's own.
-    """
+def put_policy(policy: IpsecPolicy) -> Message:
+    """Return the request that creates a policy, or atomically replaces one with its selector."""
     priority = _PRIORITY_BLOCK
     action = _ACTION_BLOCK
     template = b""
@@ -133,8 +129,7 @@ def put_policy(policy: IpsecPolicy, outer: bytes = b"") -> Message:
                 0,
                 0,
                 *algorithms,
-            )
-            + outer,
+            ),
         )
     tail = _POLICY_TAIL.pack(priority, 0, DIR_OUT, action, 0, 0)
     # NEWPOLICY does not replace; UPDPOLICY also creates.
@@ -231,11 +226,6 @@ def parse_policy(body: bytes) -> IpsecPolicy | None:
     return IpsecPolicy(local=local, remote=remote, port=port, version=version, spi=spi)
 
 
-def outer_templates(body: bytes) -> bytes:
-    """Return all of a policy's templates except the first."""
-    return attributes(body, _POLICY_SIZE).get(XFRMA_TMPL, b"")[_TEMPLATE.size :]
-
-
 def _template_spi(raw: bytes, local: IPAddress, remote: IPAddress) -> int:
     if len(raw) != _TEMPLATE.size:
         return 0
@@ -272,6 +262,7 @@ def parse_association(body: bytes, local: IPAddress) -> SecurityAssociation | No
     ):
         material, port = b"", 0  # This matches no wanted SA.
     sent = to_int(extras.get(_XFRMA_REPLAY_VAL))  # struct xfrm_replay_state: oseq comes first
+    size, packets = _CARRIED.unpack_from(body)
     source = _address(saddr, _VERSION[family])
     return SecurityAssociation(
         source=source,
@@ -281,7 +272,8 @@ def parse_association(body: bytes, local: IPAddress) -> SecurityAssociation | No
         outbound=source == local,
         udp_port=port,
         key_id=seq if port else 0,
-        packets=sent or _PACKETS.unpack_from(body)[0],
+        packets=sent or packets,
+        size=size,
     )
 
 

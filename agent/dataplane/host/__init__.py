@@ -8,11 +8,10 @@ Two nodes that share an encrypted network have an *encrypted link*, with one IPs
 each direction. It is set up in these steps, whose modules are in :mod:`agent.dataplane`:
 
 1. ``Dataplane.set_keys`` receives the cluster keys from the node's session with a manager.
-2. ``Encryption.extend`` runs before a network gets a device or a new peer. It installs the policy
-   that blocks plain text, and creates the peer's link. A Docker Swarm node needs no handshake, and
-   gets its associations at once.
-3. ``ipsec_tables`` (``plan.ipsec_rules``) builds the nftables rules that also drop plain text, and
-   that pass ESP in UDP to its socket.
+2. ``Encryption.extend`` runs before a network gets a device or a new peer. It creates the peer's
+   link. A Docker Swarm node needs no handshake, and gets its associations at once.
+3. For the first network, ``ipsec_namespace`` sets up the namespace that holds IPsec, and
+   ``plan.ipsec_rules`` builds the host's rules that pass ESP in and out.
 4. ``KeyExchange.run`` (``key_exchange``) calls the worker thread whenever a link's timer expires or
    a handshake message arrives.
 5. ``Link.poll`` (``plan.esp_link``) returns the messages to send, and ``Link.receive`` handles the
@@ -25,5 +24,6 @@ each direction. It is set up in these steps, whose modules are in :mod:`agent.da
 9. ``apply`` (``drivers.ipsec``) installs the association, and then the policy that selects it. From
    here on, the kernel encrypts without the agent.
 
-A key rotation repeats steps 4 to 9. ``docs/decisions/0013-esp-in-udp.md`` explains the design.
+A key rotation repeats steps 4 to 9. Decisions 0013 and 0028 in ``docs/decisions`` explain the
+design.
 """

@@ -1,12 +1,7 @@
-"""Keeps the VXLAN packets of encrypted networks inside IPsec.
+"""Manages the IPsec policies and associations of encrypted networks, in the IPsec namespace.
 
-Two independent layers are in place for as long as any encrypted network has a device:
-
-- IPsec policies block packets from the source ports of encrypted networks, unless a policy with
-  higher priority encrypts them.
-- nftables rules drop packets with an encrypted network's VNI outside IPsec, in both directions.
-
-No plain text is sent even if keys or associations are missing, or the agent is down.
+Nothing here has to prevent plain text: the networks' VXLAN devices send and receive only in that
+namespace, and only ESP leaves or enters it (:mod:`agent.dataplane.plan.ipsec_rules`).
 """
 
 from __future__ import annotations
@@ -14,12 +9,12 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import socket
-import threading
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 
+from agent.dataplane.host.compat_ipsec import HostIpsec
+from agent.dataplane.host.ipsec_namespace import IpsecNamespace
 from agent.dataplane.kernel.ipsec_errors import RecentErrors
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings, IpsecKey, OverlayNetwork
@@ -61,12 +56,12 @@ def peer_formats(
 
 
 class Encryption:
-    """Policies, associations and nftables rules for the encrypted networks of this node.
+    """The IPsec namespace and its policies and associations, while there are encrypted networks.
 
     Attributes:
-        unfinished: the VNIs of networks whose router may differ from ``networks``, by id.
-        socket: receives ESP in UDP while there are encrypted networks. ``KeyExchange`` closes it.
-        wake: called when ``socket`` or ``due`` may have changed.
+        namespace: that namespace.
+        on_host: what an agent of an earlier release has left on the host.
+        wake: called when the ESP socket or ``due`` may have changed.
         exhausted_key: the Lamport time of the current key, if a link has nearly exhausted it.
     """
 
@@ -74,52 +69,38 @@ class Encryption:
         self, settings: DataplaneSettings, runner: PlanRunner, networks: WantedNetworks
     ) -> None:
         self._networks = networks
-        self.unfinished: dict[str, frozenset[int]] = {}
         self._settings = settings
         self._runner = runner
+        self._version = settings.vtep.version
         self._keyring: IpsecKeyring | None = None
         self._supported = False
-        self._has_foreign_tunnels: bool | None = None  # None until it is first needed.
-        self._underlay: tuple[int, str] | None = None
+        self.namespace = IpsecNamespace(settings, runner)
+        self.on_host = HostIpsec(settings, runner)
         self._state: dict[Key, KernelObject] = {}
-        self._changing = threading.Lock()
         # The previous agent's objects stay until take_over, because its devices may be sending.
         self._inherited: frozenset[Key] | None = None
         self._peer_objects: dict[IPAddress, tuple[KernelObject, ...]] = {}
         self._collisions: tuple[str, ...] = ()
         self._links: dict[IPAddress, Link] = {}
         self._errors = RecentErrors()
-        self.socket: socket.socket | None = None
+        self._received = Counter[IPAddress]()
+        self._counted: dict[Key, int] = {}  # each association's share of ``_received``
         self.wake: Callable[[], object] = lambda: None
         self.exhausted_key: int | None = None
 
     # --- wanted state ------------------------------------------------------------------------
 
-    def _encrypted(self, *more: WantedNetwork) -> tuple[set[int], dict[IPAddress, bool]]:
-        """Return the encrypted networks' VNIs, and whether to use ESP in UDP with each peer.
-
-        A host's records can disagree after an upgrade or downgrade. Records from a live agent win,
-        because they are sorted last.
-        """
+    def _wanted(self, *more: WantedNetwork) -> dict[Key, KernelObject]:
+        """Return the kernel objects for this node's encrypted networks, and for ``more``."""
         networks = [net for net in (*self._networks.values(), *more) if net.requested.encrypted]
-        vnis = {vni for network in networks for vni in network.requested.vnis}
-        peers = {
-            peer: in_udp and self._settings.esp_in_udp
-            for _, in_udp, peer in sorted(peer_formats(*networks))
-        }
-        return vnis.union(*self.unfinished.values()), peers
-
-    def objects(self, vnis: set[int], peers: Mapping[IPAddress, bool]) -> dict[Key, KernelObject]:
-        """Return the kernel objects that protect these VNIs and encrypt traffic to these peers."""
+        peers = self._peers(networks)
         self._set_links({peer for peer, in_udp in peers.items() if in_udp})
-        if not vnis:
+        if not networks:
             return {}
-        if self.socket is None and self._settings.esp_in_udp:
-            self.socket = self._runner.kernel.open_esp_socket()
-        objects = self._tables()
-        for vni in vnis:
-            objects |= keyed(ipsec_rules.encrypted_vni(vni))
-        objects |= keyed(self._block_policies(peers))
+        objects = self.namespace.host_objects()
+        if not self.on_host.exists:  # Otherwise, the host encrypts what has no policy here.
+            # The host would drop these packets anyway, but this way they are counted.
+            objects |= keyed([ipsec_keys.block_policy(self._settings.port, self._version)])
         collisions: list[str] = []
         for peer in sorted(peers, key=lambda ip: ip.packed):
             for item in self._objects_for(peer):
@@ -137,30 +118,14 @@ class Encryption:
         self._collisions = tuple(collisions)
         return objects
 
-    def _block_policies(self, peers: Iterable[IPAddress]) -> list[IpsecPolicy]:
-        """Return the policies that block packets for which there is no association.
+    def _peers(self, networks: Iterable[WantedNetwork]) -> dict[IPAddress, bool]:
+        """Return whether to use ESP in UDP with each peer on the encrypted ones of ``networks``.
 
-        One policy normally covers all destinations. The host's own tunnels may use the same ports,
-        so if there are any, only the peers of encrypted networks are covered.
+        A host's records can disagree after an upgrade or downgrade. Records from a live agent win,
+        because they are sorted last.
         """
-        if self._has_foreign_tunnels is None:
-            self._has_foreign_tunnels = bool(self._runner.kernel.foreign_tunnels())
-        policy = ipsec_keys.block_policy(self._settings.port, self._settings.vtep.version)
-        if self._has_foreign_tunnels:
-            return [replace(policy, remote=peer) for peer in peers]
-        return [policy]
-
-    def _tables(self) -> dict[Key, KernelObject]:
-        settings = self._settings
-        translated = settings.behind_nat and settings.vtep.version == 4
-        esp_socket = None
-        if self.socket is not None:
-            esp_socket = settings.source, self.socket.getsockname()[1]
-        return keyed(
-            ipsec_rules.ipsec_tables(
-                settings.port, self._underlay, translated=translated, esp_socket=esp_socket
-            )
-        )
+        formats = peer_formats(*(network for network in networks if network.requested.encrypted))
+        return {peer: in_udp and self._settings.esp_in_udp for _, in_udp, peer in sorted(formats)}
 
     def _set_links(self, peers: set[IPAddress]) -> None:
         """Keep links to exactly these peers. A new link adopts the kernel's associations."""
@@ -175,14 +140,22 @@ class Encryption:
             elif isinstance(item, SecurityAssociation) and local in {item.source, item.destination}:
                 existing[item.destination if item.outbound else item.source].append(item)
         for peer in peers - self._links.keys():
-            link = self._links[peer] = Link(self._settings, peer, existing[peer], os.urandom)
+            found = existing[peer] or self.on_host.docker_format(peer)
+            link = Link(self._settings, peer, found, os.urandom, self.on_host.sending(peer))
+            self._links[peer] = link
             link.follow(self._keyring, self._state)
 
-    def _objects_for(self, peer: IPAddress) -> tuple[KernelObject, ...]:
-        if self._keyring is None:
+    def _objects_for(self, peer: IPAddress) -> Iterator[KernelObject]:
+        for item in self._ipsec_objects(peer):
+            yield item
+            if isinstance(item, SecurityAssociation) and not (item.outbound or item.udp_port):
+                yield ipsec_rules.inbound_spi(self._version, item.spi)
+
+    def _ipsec_objects(self, peer: IPAddress) -> Iterable[KernelObject]:
+        if self._keyring is None or self.on_host.is_moving:
             return ()
         if peer in self._links:
-            return tuple(self._links[peer].objects(self._keyring))
+            return self._links[peer].objects(self._keyring)
         if peer not in self._peer_objects:
             local = self._settings.source
             public = self._settings.vtep
@@ -196,19 +169,16 @@ class Encryption:
     def _objects_to_keep(self) -> dict[Key, KernelObject]:
         """Return the desired objects, plus existing ones that cannot safely be removed yet.
 
-        Inherited objects are kept until :meth:`take_over`. Associations and their policies are kept
-        until the keys are known. Blocking policies are kept while a router is unfinished, because
-        it may still send to former peers.
+        Inherited objects are kept until :meth:`take_over`. Associations and what goes with them are
+        kept until the keys are known.
         """
-        wanted = self.objects(*self._encrypted())
+        wanted = self._wanted()
         without_keys = self._keyring is None and bool(wanted)
         for key, item in self._state.items():
-            if isinstance(item, IpsecPolicy) and item.spi is None:
-                is_needed = bool(self.unfinished)
-            elif isinstance(item, IpsecPolicy):
-                is_needed = without_keys and item.spi != 0
+            if isinstance(item, IpsecPolicy):
+                is_needed = without_keys and bool(item.spi)
             else:
-                is_needed = without_keys and isinstance(item, SecurityAssociation)
+                is_needed = without_keys and isinstance(item, SecurityAssociation | SetElement)
             if is_needed or key in (self._inherited or ()):
                 wanted.setdefault(key, item)
         return wanted
@@ -224,60 +194,36 @@ class Encryption:
                 raise HostError(f"network {network.name} is encrypted: {error}") from error
             self._supported = True
 
+    def open(self) -> None:
+        """Set the namespace up, unless this agent has done so."""
+        if self.namespace.wiring is None:
+            if self._inherited is None:  # This lets reduce() clean up after a failure.
+                self._observe()
+            self.namespace.set_up(accepts_plain=self.on_host.exists)
+            self._observe()
+            self.wake()
+
     def extend(self, *new: WantedNetwork) -> None:
-        """Add missing IPsec objects and rules. Call before creating devices or routes to peers."""
-        self._observe_once()
-        underlay = self._underlay
-        if underlay is None:
-            self._observe_underlay()
-        vnis, peers = self._encrypted(*new)
-        try:
-            self._change(self._state | self.objects(self._protected() | vnis, peers))
-        except SwarmError:
-            self._underlay = underlay  # the tables still refer to the old device
-            raise
-
-    def _protected(self) -> set[int]:
-        return {int(item.value) for item in self._state.values() if isinstance(item, SetElement)}
-
-    def keep_protecting(self, network_id: str, vnis: set[int]) -> None:
-        """Keep the existing rules for a router's VNIs, wanted or not, until it is finished."""
-        if protected := frozenset(vnis & self._protected()):
-            self.unfinished[network_id] = protected.union(self.unfinished.get(network_id, ()))
+        """Add the missing objects. Call before creating devices or routes to peers."""
+        self.open()
+        self._change(self._state | self._wanted(*new))
 
     def reduce(self) -> None:
-        """Remove unused IPsec objects and rules. Call after removing the devices and routes."""
-        if self._inherited is None and not any(self._encrypted()):
-            return  # this process never had an encrypted network
-        self._observe_once()
-        self._change(self._objects_to_keep())
+        """Remove the unused objects, and with the last encrypted network, the namespace."""
+        if self._inherited is not None:  # Otherwise, this process never had an encrypted network.
+            self._change(self._objects_to_keep())
 
     def _change(self, wanted: dict[Key, KernelObject]) -> None:
-        with self._changing:
-            with self._observing_after_failure():
-                self._runner.change(ENCRYPTION, self._state, wanted, create_first=True)
-            self._remember(wanted)
-
-    @contextlib.contextmanager
-    def protecting(self, vnis: Iterable[int]) -> Iterator[bool]:
-        """Yield whether these VNIs are kept inside IPsec until the block ends.
-
-        This is for the event loop's own packets, so it never waits for the worker thread.
-        """
-        if not self._changing.acquire(blocking=False):
-            yield False
-            return
-        try:
-            rules = (item for vni in vnis for item in ipsec_rules.encrypted_vni(vni))
-            yield all(item.key in self._state for item in rules)
-        finally:
-            self._changing.release()
+        with self._observing_after_failure():
+            self._runner.change(ENCRYPTION, self._state, wanted, create_first=True)
+        self._remember(wanted)
 
     def _remember(self, state: dict[Key, KernelObject]) -> None:
         self._state = state
-        if self.socket is not None:
-            if not state:
-                self.socket = None
+        was_open = bool(self.namespace.wiring or self.namespace.socket)
+        if not state:
+            self.namespace.remove()
+        if was_open:
             self.wake()
 
     @contextlib.contextmanager
@@ -318,25 +264,61 @@ class Encryption:
         """Allow the previous agent's objects to be removed, now that all networks are known."""
         self._observe()
         self._inherited = frozenset()
+        self.on_host.search()
+        self.on_host.is_moving = self.on_host.exists
+
+    def move_devices(self) -> None:
+        """Begin to replace an earlier release's IPsec, once all networks are loaded."""
+        try:
+            if self.on_host.exists and self.namespace.wiring is not None:
+                self.on_host.move_devices(self._networks.values(), self.namespace.wiring)
+        finally:
+            self.on_host.is_moving = False
+            self.wake()
+
+    def _finish_upgrade(self) -> None:
+        """Remove an earlier release's IPsec from the host, unless a peer still depends on it."""
+        if not self.on_host.exists:
+            return
+        is_open = self.namespace.wiring is not None
+        pending = (peer for peer, link in self._links.items() if link.due != math.inf)
+        if is_open and (self._keyring is None or any(map(self._is_served_by_host, pending))):
+            return
+        if not self.on_host.has_devices():
+            self.on_host.remove()
+            self.wake()
+            if is_open:
+                self.namespace.set_up(accepts_plain=False)
+                self.reduce()
+
+    def _is_served_by_host(self, peer: IPAddress) -> bool:
+        return self._keyring is not None and self.on_host.serves(peer, self._keyring)
 
     def _observe(self) -> None:
-        self._has_foreign_tunnels = None
-        self._observe_underlay()
-        observed = self._runner.kernel.observe(ENCRYPTION, self._tables())
-        self._state = keyed(map(ipsec_rules.with_current_set, observed.values()))
+        self._state = self._runner.kernel.observe(ENCRYPTION, self.namespace.host_objects())
         if self._inherited is None:
             self._inherited = frozenset(self._state)
         for link in self._links.values():
             link.follow(self._keyring or IpsecKeyring(), self._state)
+        self._count(self._state.values())
 
-    def _observe_once(self) -> None:
-        if self._inherited is None:
-            self._observe()
+    def _count(self, observed: Iterable[KernelObject]) -> None:
+        """Add what the inbound associations have decrypted since the last call."""
+        counted = {}
+        for item in observed:
+            if isinstance(item, SecurityAssociation) and not item.outbound:
+                before = self._counted.get(item.key, 0)
+                self._received[item.source] += item.size - (before if before <= item.size else 0)
+                counted[item.key] = item.size
+        self._counted = counted
+        if not counted:
+            self._received.clear()
 
-    def _observe_underlay(self) -> None:
-        link = self._runner.kernel.underlay()
-        if link is not None and self._runner.kernel.has_egress_hook():
-            self._underlay = link.index, link.name
+    def received_bytes(self) -> Counter[IPAddress]:
+        """Return the bytes decrypted from each node. The host's counters do not see them."""
+        if self.namespace.wiring is not None:
+            self._count(self._runner.kernel.associations())
+        return self._received.copy()
 
     # --- ESP inside UDP ----------------------------------------------------------------------
 
@@ -370,6 +352,7 @@ class Encryption:
                 with self._applying(peer):
                     outgoing = link.poll(ring, now)
                 yield from outgoing
+        self._finish_upgrade()
 
     @contextlib.contextmanager
     def _applying(self, peer: IPAddress) -> Iterator[dict[Key, KernelObject]]:
@@ -387,10 +370,11 @@ class Encryption:
     def formats(self) -> dict[IPAddress, Format]:
         """Return the packet format in use for each peer on an encrypted network."""
         default = Format.DOCKER if self._keyring and self._keyring.live else Format.PENDING
-        _, peers = self._encrypted()
-        formats = dict.fromkeys(peers, default)
+        formats = dict.fromkeys(self._peers(self._networks.values()), default)
         for peer in formats.keys() & self._links.keys():
             formats[peer] = self._links[peer].format
+            if formats[peer] is Format.PENDING and self._is_served_by_host(peer):
+                formats[peer] = Format.UDP
         return formats
 
     # --- check and removal -------------------------------------------------------------------
@@ -399,9 +383,15 @@ class Encryption:
         """Compare the kernel with the wanted state, and repair it."""
         if self._keyring is not None:
             self._set_keyring(self._keyring.expired(now))
+        if self.on_host.exists:
+            self.on_host.search()
+            self._finish_upgrade()
+        result = CheckResult()
+        if self.namespace.wiring is not None:
+            result = CheckResult(drift=self.namespace.set_up(accepts_plain=self.on_host.exists))
         self._observe()
         wanted = self._objects_to_keep()
-        result = self._runner.repair(ENCRYPTION, wanted, self._state, create_first=True)
+        result += self._runner.repair(ENCRYPTION, wanted, self._state, create_first=True)
         observed = self._state
         self._remember(wanted)
         self._renew_exhausted(observed.values())
@@ -441,7 +431,10 @@ class Encryption:
         """Return the kernel's differences from the desired state, and the keys for ``peer``."""
         wanted = self._objects_to_keep()
         observed = self._runner.kernel.observe(ENCRYPTION, wanted)
-        differences = examination.explain(plan(wanted, observed, create_first=True), observed)
+        differences = [
+            *examination.explain(plan(wanted, observed, create_first=True), observed),
+            *examination.explain_ipsec_namespace(*self.namespace.differences()),
+        ]
         return tuple(differences), tuple(examination.key_facts(peer, wanted, observed))
 
     def destroy(self) -> None:
@@ -449,4 +442,5 @@ class Encryption:
         self.take_over()
         self._links.clear()
         self._change({})
-        self.unfinished.clear()
+        self.on_host.remove()
+        self.on_host.is_moving = False

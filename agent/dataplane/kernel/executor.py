@@ -75,13 +75,14 @@ def execute(
     *,
     settings: DataplaneSettings,
     host: int,
+    ipsec_netns: int | None,
     nft: Nftables,
     on_transaction: Callable[[], None],
 ) -> None:
     """Execute operations in order, stopping at the first failure.
 
-    ``host`` is a file descriptor of the host's network namespace. ``on_transaction`` is called
-    after each nftables transaction.
+    ``host`` and ``ipsec_netns`` are descriptors of the host's network namespace, and of the one
+    for IPsec if that exists. ``on_transaction`` is called after each nftables transaction.
 
     Raises:
         ConflictError: another program's object is in the way.
@@ -98,14 +99,28 @@ def execute(
                     _change_nftables(nft, batch)
                     on_transaction()
             elif kind == "ipsec":
-                ipsec.apply(settings, batch)
+                with in_netns(_existing(ipsec_netns)):
+                    ipsec.apply(settings, batch)
             elif kind == "netlink":
                 _request(netlink, batch)
                 puts = (operation.object for operation in batch if isinstance(operation, Put))
                 announcements.send([put for put in puts if isinstance(put, objects.ProxyNeighbour)])
             else:
                 for operation in batch:
-                    _execute(operation, netlink, sysctls, host)
+                    home = _existing(ipsec_netns) if _needs_ipsec(operation) else host
+                    _execute(operation, netlink, sysctls, home)
+
+
+def _needs_ipsec(operation: Operation) -> bool:
+    item = operation.object
+    is_encrypted = isinstance(item, objects.VxlanDevice) and item.is_encrypted
+    return is_encrypted and isinstance(operation, Put)
+
+
+def _existing(ipsec_netns: int | None) -> int:
+    if ipsec_netns is None:
+        raise HostError("the network namespace for IPsec is missing")
+    return ipsec_netns
 
 
 def _rewrite_tables(
@@ -235,7 +250,7 @@ def _put_interface(
 def create_link(
     link: objects.Device | objects.MeshLink, netlink: RouteSocket, sysctls: IpSysctls, host: int
 ) -> None:
-    """Create a link in the calling thread's namespace. ``host`` is the host's namespace."""
+    """Create a link in the calling thread's namespace. Its other end or socket is in ``host``."""
     match link:
         case objects.VxlanDevice():
             create_vxlan(link, host)
@@ -276,7 +291,7 @@ def set_up(link: objects.Device | objects.MeshLink, netlink: RouteSocket) -> Non
 
 
 def create_vxlan(device: objects.VxlanDevice, host: int, *, dont_fragment: bool = False) -> None:
-    """Create a VXLAN device in the calling thread's namespace; its UDP socket is in the host's."""
+    """Create a VXLAN device in the calling thread's namespace; its UDP socket is in ``host``."""
     netns = own_netns()
     try:
         with in_netns(host), RouteSocket() as netlink:

@@ -139,14 +139,14 @@ def try_features(*, ipv6: bool = False) -> list[Feature]:
 
 
 @functools.cache
-def has_egress_hook(*, filter_only: bool = False) -> bool:
-    """Return whether nftables can rewrite packets as they leave a device (Linux 5.16).
+def has_egress_hook() -> bool:
+    """Return whether nftables can rewrite packets as they leave a device (Linux 5.16)."""
+    return privileges.can_rewrite_headers() and _accepts(_EGRESS)
 
-    With ``filter_only``, it is enough that rules can see and drop them.
-    """
-    if not filter_only and not privileges.can_rewrite_headers():
-        return False
-    return _accepts(_EGRESS)
+
+@functools.cache
+def can_log_packets() -> bool:
+    return _accepts("table inet t { chain c { log group 1; }; }")
 
 
 @functools.cache

@@ -27,7 +27,8 @@ _REMEDIES: Final = {
     "XfrmOutNoStates": f"this node lacks a key for the receiver: {_KEYS}",
     "XfrmOutPolBlock": f"this node lacks a key for the receiver: {_KEYS}",
 }
-_OTHER_REMEDY: Final = "look for another program's IPsec in 'ip xfrm policy' and 'ip xfrm state'"
+_OTHER_REMEDY: Final = "if this lasts, report it with 'swarm doctor --bundle'"
+_UNKNOWN_SPI: Final = "XfrmInNoStates"
 
 
 def read() -> dict[str, int]:
@@ -37,6 +38,14 @@ def read() -> dict[str, int]:
     except FileNotFoundError:  # without CONFIG_XFRM_STATISTICS
         return {}
     return {cause: int(count) for cause, count in map(str.split, lines)}
+
+
+def combine(inside: Mapping[str, int], on_host: Mapping[str, int]) -> dict[str, int]:
+    """Add to the IPsec namespace's counters the unknown SPIs of protocol 50, which stay outside."""
+    counters = dict(inside)
+    if _UNKNOWN_SPI in counters:
+        counters[_UNKNOWN_SPI] += on_host[_UNKNOWN_SPI]
+    return counters
 
 
 class RecentErrors:
@@ -61,6 +70,6 @@ class RecentErrors:
             if count - first.get(cause, count) > tolerated:
                 yield Problem(
                     text=f"IPsec has dropped more than {TOLERATED} packets in the last "
-                    f"{WINDOW / 60:.0f} minutes ({cause} in /proc/net/xfrm_stat)",
+                    f"{WINDOW / 60:.0f} minutes ({cause} in /proc/net/xfrm_stat of its namespace)",
                     remedy=_REMEDIES.get(cause, _OTHER_REMEDY),
                 )

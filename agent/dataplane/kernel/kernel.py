@@ -17,18 +17,23 @@ from agent.dataplane.drivers import (
     foreign_tunnels,
     host_routes,
     ipsec,
+    ipsec_link,
     iptables,
     reservations,
 )
 from agent.dataplane.drivers.docker_isolation import DockerIsolation
-from agent.dataplane.drivers.host_ipsec import HostPolicy
 from agent.dataplane.kernel import compat_fast_path, executor, features, ipsec_errors, observer
-from agent.dataplane.kernel.path_probe import ProbeDevice
+from agent.dataplane.kernel.path_probe import EncryptedSender, ProbeDevice
 from agent.dataplane.model import DataplaneSettings, VxlanCounters
 from agent.dataplane.mtu import ETHERNET_MTU
 from agent.dataplane.names import (
     DEVICE_GROUP,
+    ENCRYPTED_PREFIX,
+    ENCRYPTED_SOURCE_PORTS,
+    ESP_PORT,
     HOST_SCOPE,
+    IPSEC_DEVICE,
+    IPSEC_SCOPE,
     MESH_MARK_TABLE,
     MESH_PEER,
     MULTICAST_TABLE,
@@ -41,19 +46,21 @@ from agent.dataplane.names import (
 from agent.dataplane.plan import bridge_rules, multicast
 from agent.dataplane.plan.matches import IP
 from agent.dataplane.plan.objects import (
+    HOST_IPSEC,
     ChecksumOffload,
     KernelObject,
     Key,
     Operation,
     Put,
     ScopeState,
+    SecurityAssociation,
     VethPort,
     VxlanDevice,
     keyed,
 )
 from agent.dataplane.plan.tunnel_rules import ForeignTunnel
 from agent.dataplane.watch.monitor import Monitor, Notifications, Topic
-from agent.fastpath import UPLINK, FastPath, Interfaces, tracking
+from agent.fastpath import UPLINK, FastPath, Interfaces, IpsecEntrance, tracking
 from agent.fastpath.underlay import is_ethernet
 from agent.linux import conntrack, ethtool, forwarding, privileges
 from agent.linux.netlink import NetlinkError
@@ -114,10 +121,17 @@ def find_underlay(address: IPAddress) -> Link | None:
 
 
 class RouterLinks(NamedTuple):
-    """The endpoints that have a port in a router, and the VNIs of its VXLAN devices."""
+    """The links of a router.
+
+    Attributes:
+        endpoint_ids: the endpoints that have a port.
+        devices: the names of its VXLAN devices.
+        encrypted_on_host: those that release 0.12 or earlier has created for IPsec on the host.
+    """
 
     endpoint_ids: set[str]
-    vnis: set[int]
+    devices: set[str]
+    encrypted_on_host: set[str]
 
 
 class Kernel:
@@ -137,6 +151,8 @@ class Kernel:
         self._routers = NetnsDirectory(settings.run_dir / "netns")
         self._nftables: dict[str, Nftables] = {}
         self._probe_devices: dict[int, ProbeDevice] = {}
+        self.encrypted_sender = EncryptedSender(settings)
+        """Sends the probes of encrypted paths. Any thread may use it."""
         self.legacy_iptables: tuple[bytes, ...] = ()
         """The state of the host's iptables-legacy tables, if any. They must be polled."""
         self.on_transaction: Callable[[str], None] = lambda _: None
@@ -144,12 +160,15 @@ class Kernel:
         with self._inside(HOST_SCOPE):
             self.monitor: Monitor = Monitor()
             self.monitor.watch(HOST_SCOPE)
+        if netns_exists(self._routers.path(IPSEC_SCOPE)):
+            self._watch_namespace(IPSEC_SCOPE)
         self._start_fast_path(settings, on_adopted)
 
     def close(self) -> None:
         """Close all descriptors and probe devices. Routers and rules are left in place."""
         self._fast.close()
         self.close_probe_device()
+        self.encrypted_sender.close()
         while self._nftables:
             self._nftables.popitem()[1].close()
         self.monitor.close()
@@ -190,7 +209,8 @@ class Kernel:
         """
         self.monitor.expect(scope, wanted.values())
         with self._inside(scope):
-            return observer.observe(scope, wanted, self._nft(scope), self._settings.source)
+            source = self._settings.source
+            return observer.observe(scope, wanted, self._nft(scope), source, self._ipsec_of(scope))
 
     def observe_containers(self, router: str, wanted: ScopeState) -> dict[Key, KernelObject]:
         """Return the current state of the container interfaces in ``wanted``."""
@@ -206,6 +226,7 @@ class Kernel:
                     operations,
                     settings=self._settings,
                     host=self._host,
+                    ipsec_netns=self._ipsec_of(scope),
                     nft=self._nft(scope),
                     on_transaction=lambda: self.on_transaction(scope),
                 )
@@ -247,10 +268,16 @@ class Kernel:
 
     def routers(self) -> tuple[str, ...]:
         """Return the names of all routers, including those that a previous agent created."""
-        return self._routers.names()
+        return tuple(name for name in self._routers.names() if name != IPSEC_SCOPE)
 
     def create_router(self, name: str) -> bool:
         """Create a router's namespace unless it exists; return whether it was created."""
+        created = self._watch_namespace(name)
+        self._equip(name)
+        return created
+
+    def _watch_namespace(self, name: str) -> bool:
+        """Watch a namespace, which is created unless it exists; return whether it was created."""
         self.restore_router_file(name)
         created = not netns_exists(self._routers.path(name))
         if created:
@@ -258,7 +285,6 @@ class Kernel:
         with self._inside(name):
             loopback_up()
             self.monitor.watch(name)
-        self._equip(name)
         return created
 
     def watch_router(self, name: str) -> RouterLinks:
@@ -269,9 +295,13 @@ class Kernel:
             with self._inside(name), RouteSocket() as netlink:
                 self.monitor.watch(name)
                 links = netlink.links()
+        encrypted = {
+            link.name for link in links if link.source_ports[0] == ENCRYPTED_SOURCE_PORTS[0]
+        }
         return RouterLinks(
             endpoint_ids={link.alias for link in links if link.name.startswith(PORT_PREFIX)},
-            vnis={link.vni for link in links if link.kind == "vxlan"},
+            devices={link.name for link in links if link.kind == "vxlan"},
+            encrypted_on_host={name for name in encrypted if not name.startswith(ENCRYPTED_PREFIX)},
         )
 
     def restore_router_file(self, name: str) -> bool:
@@ -376,10 +406,10 @@ class Kernel:
             links = netlink.links(similar) if similar else []
             return any(link.group != DEVICE_GROUP for link in links)
 
-    def host_ipsec_policies(self) -> list[HostPolicy]:
-        """Return the IPsec policies of other programs."""
-        with self._inside(HOST_SCOPE):
-            return ipsec.host_policies()
+    def has_source_routing(self) -> bool:
+        """Return whether one of the host's routing rules selects packets by their source."""
+        with self._inside(HOST_SCOPE), RouteSocket() as netlink:
+            return any(rule.source for rule in netlink.rules(self._settings.vtep.version))
 
     def needs_forwarding(self) -> bool:
         """Return whether the host has an outbound interface or the routing mesh's link."""
@@ -432,9 +462,9 @@ class Kernel:
                 packed,
             )
 
-    def has_egress_hook(self) -> bool:
-        """Return whether nftables can see packets as they leave a device."""
-        return features.has_egress_hook(filter_only=True)
+    def can_log_packets(self) -> bool:
+        """Return whether nftables can report packets through NFLOG."""
+        return features.can_log_packets()
 
     def can_copy_packets(self) -> bool:
         """Return whether nftables can copy packets, which multicast and broadcast need."""
@@ -454,20 +484,65 @@ class Kernel:
         """Return whether a container's network namespace exists."""
         return netns_exists(netns)
 
+    # --- the IPsec namespace -----------------------------------------------------------------
+
     def check_encryption_support(self) -> None:
         """Raise HostError if this kernel cannot carry encrypted networks."""
         with self._inside(HOST_SCOPE):
             ipsec.check_support(self._settings)
 
-    def ipsec_errors(self) -> dict[str, int]:
-        """Return the number of packets that the host's IPsec has dropped, by cause."""
-        with self._inside(HOST_SCOPE):
-            return ipsec_errors.read()
+    def _ipsec_of(self, scope: str) -> int | None:
+        """Return a descriptor of the namespace that has a scope's IPsec objects, if it exists."""
+        return self._host if scope == HOST_IPSEC else self.monitor.namespaces.get(IPSEC_SCOPE)
 
-    def open_esp_socket(self) -> socket.socket:
-        """Return a socket that receives ESP inside UDP; the caller closes it."""
+    def open_ipsec_namespace(self, mtu: int) -> tuple[int, int]:
+        """Create or repair the namespace and its link; see :func:`ipsec_link.connect`."""
+        self._watch_namespace(IPSEC_SCOPE)
+        with self._inside(IPSEC_SCOPE):
+            link, changes = ipsec_link.connect(self._host, mtu)
+        if changes:
+            self._cache_esp(self.underlay())
+        self._connect_probe_devices()
+        return link, changes
+
+    def open_ipsec_sockets(self, inherited: socket.socket | None) -> socket.socket | None:
+        """Open :attr:`encrypted_sender`, and return the socket for ESP in UDP if one is needed.
+
+        That is the ``inherited`` one if it fits. The caller closes it.
+        """
+        version = self._settings.vtep.version
+        with self._inside(IPSEC_SCOPE):
+            self.encrypted_sender.open()
+            if not self._settings.esp_in_udp:
+                return None
+            netns = self.monitor.namespaces[IPSEC_SCOPE]
+            if inherited is not None and esp_socket.fits(inherited, version, netns):
+                return inherited
+            return esp_socket.create(version)
+
+    def remove_ipsec_namespace(self) -> None:
+        """Remove the namespace with its link, if it exists."""
+        if IPSEC_SCOPE in self.monitor.namespaces:
+            self.encrypted_sender.close()
+            self.remove_router(IPSEC_SCOPE)
+            self._cache_esp(None)
+            for device in self._probe_devices.values():
+                device.has_ipsec = False
+
+    def associations(self) -> list[SecurityAssociation]:
+        """Return the namespace's associations, with their counters."""
+        with self._inside(IPSEC_SCOPE):
+            found = ipsec.observe(self._settings.source)
+            return [item for item in found if isinstance(item, SecurityAssociation)]
+
+    def ipsec_errors(self) -> dict[str, int]:
+        """Return the number of packets that IPsec has dropped, by cause."""
         with self._inside(HOST_SCOPE):
-            return esp_socket.create(self._settings.source)
+            on_host = ipsec_errors.read()
+        if IPSEC_SCOPE not in self.monitor.namespaces:
+            return on_host
+        with self._inside(IPSEC_SCOPE):
+            return ipsec_errors.combine(ipsec_errors.read(), on_host)
 
     # --- the fast path -----------------------------------------------------------------------
 
@@ -568,6 +643,12 @@ class Kernel:
                 self._equip(router)
         with self._inside(HOST_SCOPE):
             self._fast.put_underlay(underlay)
+        self._cache_esp(underlay)
+
+    def _cache_esp(self, underlay: Link | None) -> None:
+        with self._inside(HOST_SCOPE), RouteSocket() as netlink:
+            index = IPSEC_SCOPE in self.monitor.namespaces and netlink.find_index(IPSEC_DEVICE)
+            self._fast.put_ipsec(IpsecEntrance(index, ESP_PORT) if index else None, underlay)
 
     @property
     def fast_path_status(self) -> str:
@@ -594,8 +675,19 @@ class Kernel:
             devices[vni].follow_underlay(underlay.mtu)
         elif underlay is not None:
             with self._inside(HOST_SCOPE):
-                devices[vni] = ProbeDevice.create(self._settings, vni, underlay.mtu, self._host)
+                devices[vni] = ProbeDevice.create(
+                    self._settings, vni, underlay.mtu, self._host, self.encrypted_sender
+                )
+        self._connect_probe_devices()
         return devices.get(vni)
+
+    def _connect_probe_devices(self) -> None:
+        """Let the probe devices receive encrypted probes. The next check repeats a failure."""
+        netns = self.monitor.namespaces.get(IPSEC_SCOPE)
+        for device in self._probe_devices.values():
+            if netns is not None and not device.has_ipsec:
+                with contextlib.suppress(SwarmError), self._inside(HOST_SCOPE):
+                    device.connect_ipsec(netns)
 
     def close_probe_device(self, *vnis: int) -> None:
         """Remove the probe devices with the given VNIs, or all of them if none is given."""

@@ -11,8 +11,12 @@ from agent.dataplane.names import (
     BROADCAST_MAC,
     DEFAULT_MAC,
     DEVICE_GROUP,
+    ESP_TABLE,
     FORWARD_TABLE,
-    IPSEC_TABLE,
+    HOST_IPSEC_TABLE,
+    IPSEC_PEER,
+    IPSEC_ROUTING_TABLE,
+    IPSEC_SCOPE,
     MESH_PEER,
     MESH_PROTOCOL,
     MESH_ROUTING_TABLE,
@@ -23,12 +27,14 @@ from agent.dataplane.names import (
     ROUTE_PROTOCOL,
     TABLE,
     TUNNEL_TABLE,
+    UPGRADE_TABLE,
     VXLAN_PREFIX,
 )
 from agent.dataplane.plan import objects
 from agent.dataplane.plan.objects import (
     ENCRYPTION,
     FORWARDING,
+    HOST_IPSEC,
     ISOLATION,
     MESH,
     OUTBOUND,
@@ -38,7 +44,7 @@ from agent.dataplane.plan.objects import (
     ScopeState,
     keyed,
 )
-from agent.linux import ethtool, forwarding
+from agent.linux import ethtool, forwarding, privileges
 from agent.linux.rtnetlink import (
     NUD_NOARP,
     NUD_PERMANENT,
@@ -52,6 +58,7 @@ from agent.linux.rtnetlink import (
 from agent.linux.sysctl import IpSysctls
 from agent.nft import Chain, Table, compare
 from swarm.contract import MESH_DEVICE
+from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Listing, Nftables
 from swarm.util.ip import IPAddress
 
@@ -61,7 +68,12 @@ _TABLES = {
     OUTBOUND: (("inet", TABLE),),
     FORWARDING: (("inet", FORWARD_TABLE),),
     ISOLATION: (("ip6", BRIDGES_TABLE),),
-    ENCRYPTION: (("inet", IPSEC_TABLE), ("netdev", IPSEC_TABLE)),
+    ENCRYPTION: (("ip", ESP_TABLE), ("ip6", ESP_TABLE), ("netdev", ESP_TABLE)),
+    IPSEC_SCOPE: (("inet", TABLE),),
+    HOST_IPSEC: (
+        *(("ip", UPGRADE_TABLE), ("ip6", UPGRADE_TABLE)),
+        *(("inet", HOST_IPSEC_TABLE), ("netdev", HOST_IPSEC_TABLE)),
+    ),
 }
 _ROUTER_TABLES = (
     ("netdev", TABLE),
@@ -75,9 +87,9 @@ _ROUTER_LINKS = (VXLAN_PREFIX, PORT_PREFIX, "lo", BRIDGE, RESPONDER)
 
 
 def observe(
-    scope: str, wanted: ScopeState, nft: Nftables, vtep: IPAddress
+    scope: str, wanted: ScopeState, nft: Nftables, vtep: IPAddress, ipsec_netns: int | None
 ) -> dict[Key, KernelObject]:
-    """Read the data plane's kernel objects in a scope.
+    """Read the data plane's kernel objects in a scope. ``ipsec_netns`` has its IPsec objects.
 
     Sysctls, offloads and container interfaces are only read if ``wanted`` has them, because others
     may also configure those. A table counts as changed unless ``wanted`` has it.
@@ -93,15 +105,23 @@ def observe(
         listing = compare.read(nft, Table(name=f"{family} {table}"))
         if listing is not None:
             observed += _table_objects(family, table, listing, wanted)
+    if scope in {ENCRYPTION, HOST_IPSEC} and ipsec_netns is not None:
+        with in_netns(ipsec_netns):
+            observed += ipsec.observe(vtep)
     if scope == ENCRYPTION:
-        observed += ipsec.observe(vtep)
+        observed += (*_settings(wanted), *_forwarding_barrier(vtep.version))
+    elif scope == IPSEC_SCOPE:
+        with RouteSocket() as netlink:
+            inside = _netlink_objects(netlink, list(filter(None, [netlink.link(IPSEC_PEER)])))
+            observed += (item for item in inside if not isinstance(item, objects.VethPort))
+        observed += _settings(wanted)
     elif scope == FORWARDING:
         observed += _settings(wanted)
         rules = [item for item in wanted.values() if isinstance(item, objects.AcceptRule)]
         for program in {rule.program for rule in rules}:
             observed += iptables.observe(program)
         observed += firewalld.observe(nft)
-    elif scope not in {TUNNEL, ISOLATION}:
+    elif scope not in {TUNNEL, ISOLATION, HOST_IPSEC}:
         prefixes = (OUTBOUND_PREFIX,) if scope == OUTBOUND else _ROUTER_LINKS
         with RouteSocket() as netlink:
             # The host's own interfaces may have similar names.
@@ -136,6 +156,22 @@ def _table_objects(
     for key, elements in compare.listed_elements(listing).items():
         for value, data in elements.items():
             yield objects.SetElement(family=family, table=name, set=key, value=value, data=data)
+
+
+def _forwarding_barrier(version: int) -> Iterator[KernelObject]:
+    """Yield the rule and the route that only a host without header rewriting has for IPsec."""
+    if privileges.can_rewrite_headers():
+        return
+    table = IPSEC_ROUTING_TABLE
+    with RouteSocket() as netlink:
+        for rule in netlink.rules(version):
+            if rule.table == table:
+                yield objects.RoutingRule(rule=rule)
+        for route in netlink.routes(version, RTN_UNREACHABLE):
+            if route.table == table:
+                yield objects.Route(
+                    target=route.target, kind="unreachable", table=table, protocol=route.protocol
+                )
 
 
 def _mesh_objects(

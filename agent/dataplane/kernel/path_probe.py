@@ -10,8 +10,8 @@ Each node runs an echo service behind a dedicated VXLAN device in a private name
 uses the tunnel address as both its inner and outer address. Docker engines have no such service, so
 a missing reply does not prove that a path is down.
 
-Nodes that share an encrypted network also send probes through its IPsec policies. Replies are not
-encrypted, so each node tests only its outbound direction.
+Nodes that share an encrypted network also send probes from the IPsec namespace, which a second
+device receives. Replies are not encrypted, so each node tests only its outbound direction.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import math
 import os
 import secrets
 import socket
+import threading
 import time
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
@@ -31,13 +32,14 @@ from typing import Final, Literal
 from agent.dataplane import names
 from agent.dataplane.kernel.executor import create_vxlan, set_up
 from agent.dataplane.model import DataplaneSettings
-from agent.dataplane.mtu import overlay_mtu
+from agent.dataplane.mtu import ESP_OVERHEAD, overlay_mtu
 from agent.dataplane.plan import probe_packet
 from agent.dataplane.plan.objects import VxlanDevice
 from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_VNI
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import RouteSocket, loopback_up
-from swarm.linux.netns import in_new_netns
+from agent.linux.sysctl import IpSysctls
+from swarm.linux.netns import in_netns, in_new_netns, own_netns
 from swarm.linux.userns import set_buffer
 from swarm.util.ip import IPAddress
 
@@ -88,7 +90,9 @@ class ProbeDevice:
         echo: answers the probes of other nodes.
         offloaded: sends probes whose checksum the hardware computes.
         plain: sends probes without checksum.
+        netns: a descriptor of the device's namespace.
         peers: the tunnel endpoints that the device has routes to.
+        has_ipsec: whether it receives the probes that the IPsec namespace has decrypted.
     """
 
     settings: DataplaneSettings
@@ -100,11 +104,19 @@ class ProbeDevice:
     echo: socket.socket
     offloaded: socket.socket
     plain: socket.socket
+    encrypted: EncryptedSender
+    netns: int
     peers: frozenset[IPAddress] = field(default=frozenset())
+    has_ipsec: bool = False
 
     @classmethod
     def create(
-        cls, settings: DataplaneSettings, vni: int, underlay_mtu: int, host: int
+        cls,
+        settings: DataplaneSettings,
+        vni: int,
+        underlay_mtu: int,
+        host: int,
+        encrypted: EncryptedSender,
     ) -> ProbeDevice:
         """Create the probe device in a new namespace, which lasts until the device is closed.
 
@@ -125,13 +137,26 @@ class ProbeDevice:
                 rtnetlink.put_address(index, ipaddress.ip_interface(vtep), prefix_route=False),
             )
             echo, offloaded, plain = (_open_socket(vtep.version) for _ in range(3))
+            netns = own_netns()
         echo.bind((str(vtep), PROBE_PORT))
         plain.bind((str(vtep), 0))
         for sock in (echo, plain):
             _disable_checksum(sock, vtep.version)
             set_buffer(sock, socket.SO_RCVBUF, _BUFFER)
             set_buffer(sock, socket.SO_SNDBUF, _BUFFER)
-        return cls(settings, vni, vtep.version, device.mtu, netlink, index, echo, offloaded, plain)
+        sockets = echo, offloaded, plain, encrypted
+        return cls(settings, vni, vtep.version, device.mtu, netlink, index, *sockets, netns)
+
+    def connect_ipsec(self, ipsec_netns: int) -> None:
+        """Add the device that receives the probes from the IPsec namespace."""
+        device = VxlanDevice.create(self.settings, self.vni, self.mtu, encrypted=True)
+        with in_netns(self.netns), IpSysctls() as sysctls:
+            self.netlink.request(rtnetlink.delete_link(device.ifname))  # of an earlier namespace
+            create_vxlan(device, ipsec_netns)
+            for name in ("all", device.ifname):  # The replies leave through the other device.
+                sysctls.write(f"net/ipv4/conf/{name}/rp_filter", "0")
+            set_up(device, self.netlink)
+        self.has_ipsec = True
 
     def follow_underlay(self, underlay_mtu: int) -> None:
         """Adjust the probe device's MTU to that of the underlay."""
@@ -168,7 +193,7 @@ class ProbeDevice:
         ports = self.plain.getsockname()[1], PROBE_PORT
         packet = probe_packet.build(self.vni, self.settings.vtep, peer, ports, data)
         if kind == "encrypted":
-            send_vxlan(self.settings, [(packet, peer)], encrypted=True)
+            self.encrypted.send([(packet, peer)])
         else:
             _send_like_esp_in_udp(self.settings, packet, peer)
 
@@ -177,27 +202,62 @@ class ProbeDevice:
         self.netlink.results([rtnetlink.delete_link_group(names.DEVICE_GROUP)])
         for sock in (self.netlink, self.echo, self.offloaded, self.plain):
             sock.close()
+        os.close(self.netns)
 
 
-def send_vxlan(
-    settings: DataplaneSettings, packets: Iterable[tuple[bytes, IPAddress]], *, encrypted: bool
-) -> None:
+class EncryptedSender:
+    """A socket in the IPsec namespace that the worker thread opens, and the event loop uses."""
+
+    def __init__(self, settings: DataplaneSettings) -> None:
+        self._settings = settings
+        self._lock = threading.Lock()
+        self._socket: socket.socket | None = None
+
+    def open(self) -> None:
+        """Open the socket in the calling thread's namespace."""
+        self.close()
+        with _open_socket(self._settings.vtep.version, _PMTUDISC_DONT) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # for the next agent
+            _bind_sender(sock, self._settings, names.ENCRYPTED_SOURCE_PORTS[0])
+            set_buffer(sock, socket.SO_SNDBUF, _BUFFER)
+            self._socket = sock.dup()
+
+    def send(self, packets: Iterable[tuple[bytes, IPAddress]]) -> bool:
+        """Send prebuilt VXLAN packets to their peers, and return whether the socket is open."""
+        with self._lock:
+            if self._socket is not None:
+                _send_all(self._socket, self._settings.port, packets)
+            return self._socket is not None
+
+    def close(self) -> None:
+        with self._lock:
+            if self._socket is not None:
+                self._socket.close()
+            self._socket = None
+
+
+def send_vxlan(settings: DataplaneSettings, packets: Iterable[tuple[bytes, IPAddress]]) -> None:
     """Send prebuilt VXLAN packets from the host to their peers, treating errors as packet loss.
-
-    With ``encrypted``, the source port is one that the IPsec policies match.
 
     Raises:
         OSError: no socket could be opened, which says nothing about the path.
     """
-    first, last = names.source_ports(encrypted=encrypted)
-    version = settings.vtep.version
-    with _open_socket(version, _PMTUDISC_DONT) as sock, contextlib.suppress(OSError):
-        if version == 4:  # NAT cannot correct a checksum that is encrypted
-            _disable_checksum(sock, 4)
-        sock.bind((str(settings.source), first + secrets.randbelow(last - first)))
-        for packet, vtep in packets:
-            with contextlib.suppress(OSError):
-                sock.sendto(packet, (str(vtep), settings.port))
+    first, last = names.source_ports(encrypted=False)
+    with _open_socket(settings.vtep.version, _PMTUDISC_DONT) as sock, contextlib.suppress(OSError):
+        _bind_sender(sock, settings, first + secrets.randbelow(last - first))
+        _send_all(sock, settings.port, packets)
+
+
+def _bind_sender(sock: socket.socket, settings: DataplaneSettings, port: int) -> None:
+    if settings.vtep.version == 4:  # NAT cannot correct a checksum that is encrypted
+        _disable_checksum(sock, 4)
+    sock.bind((str(settings.source), port))
+
+
+def _send_all(sock: socket.socket, port: int, packets: Iterable[tuple[bytes, IPAddress]]) -> None:
+    for packet, vtep in packets:
+        with contextlib.suppress(OSError):
+            sock.sendto(packet, (str(vtep), port))
 
 
 def _send_like_esp_in_udp(settings: DataplaneSettings, packet: bytes, vtep: IPAddress) -> None:
@@ -369,7 +429,7 @@ class PathProber:
             return ""
         if not await self._passes(peer, SMALL_SIZE, MANY_ATTEMPTS, seconds, kind="encrypted"):
             return "all"
-        if encrypted_mtu >= path_mtu:
+        if encrypted_mtu + ESP_OVERHEAD > path_mtu:
             return ""  # the networks' MTU is about to be lowered
         if not await self._passes(peer, encrypted_mtu, MANY_ATTEMPTS, seconds, kind="encrypted"):
             return "large"

@@ -116,7 +116,7 @@ class BridgedFabric(Fabric):
             yield Address(ifname=names.BRIDGE, address=self._link_local)
         yield Responder(ifname=names.RESPONDER, mtu=self._mtu)
         yield BridgePort(ifname=names.RESPONDER, isolated=True, learns=False)
-        for device in map(names.vxlan_name, self._network.vnis):
+        for device in self._network.devices:
             yield BridgePort(ifname=device, isolated=True)
             # All routers have the same MAC. A device drops frames from a MAC that has a permanent
             # entry for another node than their sender.
@@ -161,7 +161,7 @@ class BridgedFabric(Fabric):
             targets.add((vni, endpoint.vtep))
             routers.add((endpoint.vtep, endpoint.mtu_limit))
         for vni, vtep in targets:
-            yield FloodEntry(ifname=names.vxlan_name(vni), vtep=vtep, mac=names.DEFAULT_MAC)
+            yield FloodEntry(ifname=self._network.device(vni), vtep=vtep, mac=names.DEFAULT_MAC)
         for vtep, mtu_limit in routers:
             for vni in self._network.vnis:
                 mac = names.vxlan_mac(vtep, vni)

@@ -122,6 +122,14 @@ def explain(operations: Iterable[Operation], observed: ScopeState) -> Iterator[D
         yield DifferenceFacts(kind=kind, text=text)
 
 
+def explain_ipsec_namespace(
+    operations: Iterable[Operation], observed: ScopeState
+) -> Iterator[DifferenceFacts]:
+    """Like :func:`explain`, for the objects of the IPsec namespace."""
+    for difference in explain(operations, observed):
+        yield DifferenceFacts(kind="encryption", text=f"in the IPsec namespace, {difference.text}")
+
+
 def _describe(item: KernelObject) -> tuple[str, str, str]:
     """Return the kind, name and value under which a kernel object is shown to users."""
     match item:
@@ -160,6 +168,8 @@ def _describe(item: KernelObject) -> tuple[str, str, str]:
         case objects.SecurityAssociation():
             ends = f"{item.source} to {item.destination}"
             return "encryption", f"the IPsec association {item.spi:#010x} from {ends}", ""
+        case objects.PlannedTable(name=names.ESP_TABLE):
+            return "encryption", f"the nftables table {item.family} {item.name}", ""
         case objects.PlannedTable():
             return "router", f"the nftables table {item.family} {item.name}", ""
         case objects.SetElement():

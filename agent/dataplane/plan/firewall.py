@@ -10,7 +10,7 @@ table                  namespace    purpose
 =====================  ===========  ==========================================================
 
 The neighbouring modules ``multicast``, ``tunnel_rules``, ``ipsec_rules`` and ``mesh_task_rules``
-build the tables for multicast, the data path port, encrypted networks and tasks in the mesh.
+build the tables for multicast, the data path port, ESP and tasks in the mesh.
 
 Services are translated in separate tables (:mod:`agent.balancer`). A NAT chain enables connection
 tracking, which would cost a router without services 5 to 10% of its throughput.

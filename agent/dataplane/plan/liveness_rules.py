@@ -1,6 +1,7 @@
-"""The host's nftables table that reports paths in use and answers to liveness probes.
+"""The nftables rules that report paths in use and answers to liveness probes.
 
-It only observes packets. Each report is an NFLOG message with the packet's IP header, and a prefix
+The host has a table for the plain paths, and the IPsec namespace has rules for the encrypted ones.
+They only observe packets. Each report is an NFLOG message with the packet's IP header, and a prefix
 that says what was seen. This module does no I/O.
 """
 
@@ -13,8 +14,6 @@ from agent.dataplane.names import LIVENESS_LOG_GROUP, LIVENESS_TABLE
 from agent.dataplane.plan.liveness_detector import Path
 from agent.dataplane.plan.liveness_probe import Origins
 from agent.dataplane.plan.matches import (
-    FROM_ENCRYPTED_PORT,
-    FROM_PLAIN_PORT,
     IP,
     VNI,
     VNI_IN,
@@ -37,6 +36,11 @@ _ETHER_TYPE: Final = "@th,224,16"
 _ARP: Final = "0x0806"
 _IS_ARP_REPLY: Final = f"{_ETHER_TYPE} {_ARP} @th,288,16 2"
 
+_IS_TRAFFIC: Final = (
+    f"{_IS_UNICAST} {_ETHER_TYPE} != {_ARP} {VNI} != {PROBE_VNI} {VNI} != {OLD_PROBE_VNI}"
+)
+"""Excludes probes and their answers, or probing would never end."""
+
 _SOURCE: Final = {4: slice(12, 16), 6: slice(8, 24)}
 _DESTINATION: Final = {4: slice(16, 20), 6: slice(24, 40)}
 _PREFIXES: Final = {
@@ -56,38 +60,37 @@ class Report(NamedTuple):
 
 
 def table(port: int, version: int) -> Table:
-    """Return the table for tunnels with this UDP port and IP version."""
+    """Return the host's table for tunnels with this UDP port and IP version."""
     ip = IP[version]
-    address = f"ipv{version}_addr"
-    # Probes and their answers must not count as traffic, or probing would never end.
-    is_traffic = (
-        f"{_IS_UNICAST} {_ETHER_TYPE} != {_ARP} {VNI} != {PROBE_VNI} {VNI} != {OLD_PROBE_VNI}"
-    )
-    sent = []
-    for kind, source_port in (("plain", FROM_PLAIN_PORT), ("encrypted", FROM_ENCRYPTED_PORT)):
-        sent.append(
-            f"{source_port} {ip} daddr != @{kind} "
-            f"{is_traffic} {ip} daddr @peers add @{kind} {{ {ip} daddr }} {_log(f'used {kind}')}"
-        )
-    received = f"{_IS_ARP_REPLY} udp dport {port} {_IS_VXLAN} {ip} saddr @peers goto answer"
-    # NAT may have changed the source port, so only the VNI tells which path has answered.
-    answer = (
-        f"{VNI_IN} @encrypted-networks {_log('answered encrypted')}",
-        f"{VNI_IN} @plain-networks {_log('answered plain')}",
-    )
-    return Table(
-        name=NAME,
-        # The host's firewall comes after the first chain and before the second one, so that a
-        # packet that it drops counts as sent but not as received.
-        chains={
-            "output": Chain("output priority -10000", (f"{_IS_VXLAN} udp dport {port} goto sent",)),
-            "sent": Chain("", tuple(sent)),
-            "input": Chain("input priority 10000", (received,)),
-            "answer": Chain("", answer),
-        },
-        sets={"peers": address, "plain-networks": VNI_SET, "encrypted-networks": VNI_SET},
-        logs={"plain": f"{address}; {_RECENT}", "encrypted": f"{address}; {_RECENT}"},
-    )
+    received = f"{_is_answer(port)} {ip} saddr @peers {VNI_IN} @plain-networks"
+    # The host's firewall comes after the output chain and before the input chain, so that a packet
+    # that it drops counts as sent but not as received.
+    chains, logs = _use("plain", port, version, f"{ip} daddr @peers")
+    chains["input"] = Chain("input priority 10000", (f"{received} {_log('answered plain')}",))
+    sets = {"peers": f"ipv{version}_addr", "plain-networks": VNI_SET}
+    return Table(name=NAME, chains=chains, sets=sets, logs=logs)
+
+
+def encrypted_use(port: int, version: int) -> tuple[dict[str, Chain], dict[str, str]]:
+    """Return the IPsec namespace's chains that report paths in use, and their sets."""
+    return _use("encrypted", port, version, "")
+
+
+def encrypted_answer(port: int) -> str:
+    """Return the rule for the IPsec namespace's input hook that reports answers."""
+    return f"{_is_answer(port)} {_log('answered encrypted')}"
+
+
+def _use(kind: str, port: int, version: int, match: str) -> tuple[dict[str, Chain], dict[str, str]]:
+    peer = f"{IP[version]} daddr"
+    report = f"add @{kind} {{ {peer} }} {_log(f'used {kind}')}"
+    sent = f"{_IS_VXLAN} udp dport {port} {peer} != @{kind} {_IS_TRAFFIC} {match} {report}"
+    chains = {"output": Chain("output priority -10000", (sent,))}
+    return chains, {kind: f"ipv{version}_addr; {_RECENT}"}
+
+
+def _is_answer(port: int) -> str:
+    return f"{_IS_ARP_REPLY} udp dport {port} {_IS_VXLAN}"
 
 
 def _log(prefix: str) -> str:
@@ -95,13 +98,12 @@ def _log(prefix: str) -> str:
 
 
 def elements(origins: Origins) -> Elements:
-    """Return the table's set elements for the paths that can be probed."""
-    sets: dict[str, dict[str, str]] = {"peers": {}, "plain-networks": {}, "encrypted-networks": {}}
+    """Return the set elements of the host's table for the paths that can be probed."""
+    sets: dict[str, dict[str, str]] = {"peers": {}, "plain-networks": {}}
     for path, path_origins in origins.items():
-        sets["peers"][str(path.vtep)] = ""
-        vnis = sets["encrypted-networks" if path.encrypted else "plain-networks"]
-        for origin in path_origins:
-            vnis[str(origin.vni)] = ""
+        if not path.encrypted:
+            sets["peers"][str(path.vtep)] = ""
+            sets["plain-networks"] |= {str(origin.vni): "" for origin in path_origins}
     return sets
 
 

@@ -15,8 +15,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from agent.dataplane.names import ENCRYPTED_SOURCE_PORTS
-
 SCTP_HEARTBEAT: Final = "meta l4proto sctp @th,96,8 4"
 """Matches the SCTP packets that begin with a heartbeat. ``sctp chunk`` would need Linux 5.14."""
 SCTP_COOKIE: Final = "meta l4proto sctp @th,96,8 10-11"
@@ -34,10 +32,6 @@ HAS_VNI: Final = "@th,64,32 & 0x08000000 != 0"
 IS_ESP_IN_UDP: Final = "@th,64,8 0x80"
 """Matches the first byte of our SPIs, which is in the place of VXLAN's flags."""
 
-_ENCRYPTED_PORT_BITS: Final = ENCRYPTED_SOURCE_PORTS[0] << 16
-"""The leading bits of the UDP header that are all set in exactly the encrypted source ports."""
-FROM_ENCRYPTED_PORT: Final = f"@th,0,32 & {_ENCRYPTED_PORT_BITS:#x} == {_ENCRYPTED_PORT_BITS:#x}"
-FROM_PLAIN_PORT: Final = f"@th,0,32 & {_ENCRYPTED_PORT_BITS:#x} != {_ENCRYPTED_PORT_BITS:#x}"
 FROM_SYSTEM_PORT: Final = "@th,0,32 & 0xfc000000 == 0"
 """Matches a source port below 1024, from which no tunnel sends."""
 
@@ -53,29 +47,27 @@ class IcmpError(NamedTuple):
 
     Attributes:
         any_error: matches every ICMP type that quotes a packet.
-        not_about_mtu: excludes the error that path MTU discovery depends on.
+        too_big: matches the error that path MTU discovery depends on.
         protocol_offset: position of the quoted IP protocol number, in bytes.
         udp_offset: position of the quoted UDP header, in bytes. Tunnels use no IP options.
     """
 
     any_error: str
-    not_about_mtu: str
+    too_big: str
     protocol_offset: int
     udp_offset: int
 
     def about_port(self, port: int) -> str:
         """Return a match for errors that quote a UDP datagram sent to ``port``."""
-        is_udp = f"@th,{8 * self.protocol_offset},8 17"
-        return f"{self._quoted(offset=2, size=2)} {port} {self.any_error} {is_udp}"
+        return f"{self._quoted(offset=2, size=2)} {port} {self.any_error} {self.about_protocol(17)}"
 
-    @property
-    def quoted_source_port(self) -> str:
-        return self._quoted(offset=0, size=2)
+    def about_esp_in_udp(self, port: int) -> str:
+        """Return a match for a quoted UDP datagram that is sent from ``port``, as VXLAN is not."""
+        return f"{self.about_protocol(17)} {self._quoted(offset=0, size=2)} {port}"
 
-    @property
-    def quoted_vni_in(self) -> str:
-        """Like :data:`VNI_IN`, for the quoted packet."""
-        return f"{self._quoted(offset=11, size=4)} & 0xffffff =="
+    def about_protocol(self, number: int) -> str:
+        """Return a match for a quoted packet of an IP protocol."""
+        return f"@th,{8 * self.protocol_offset},8 {number}"
 
     def _quoted(self, *, offset: int, size: int) -> str:
         return f"@th,{8 * (self.udp_offset + offset)},{8 * size}"
@@ -86,13 +78,13 @@ ICMP_ERRORS: Final = {
         any_error=(
             "icmp type { destination-unreachable, redirect, time-exceeded, parameter-problem }"
         ),
-        not_about_mtu="@th,0,16 != 0x0304",  # type 3, code 4: fragmentation needed
+        too_big="meta l4proto icmp @th,0,16 0x0304",  # type 3, code 4: fragmentation needed
         protocol_offset=8 + 9,
         udp_offset=8 + 20,
     ),
     6: IcmpError(
         any_error="icmpv6 type < 128",
-        not_about_mtu="icmpv6 type != packet-too-big",
+        too_big="icmpv6 type packet-too-big",
         protocol_offset=8 + 6,
         udp_offset=8 + 40,
     ),

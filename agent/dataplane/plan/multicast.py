@@ -83,7 +83,7 @@ class Multicast:
         }
         """The sorted receiver numbers for each IP version, preceded by 0 as the list head."""
         # Every node has the device of the first subnet, so one copy reaches all its containers.
-        self._device = names.vxlan_name(network.vni_of(network.subnets[0]))
+        self._device = network.device(network.vni_of(network.subnets[0]))
 
     def add(self, endpoint: LocalEndpoint) -> None:
         for numbers in self._lists_of(endpoint).values():

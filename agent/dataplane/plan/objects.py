@@ -31,7 +31,10 @@ ISOLATION: Final = "/isolation"
 """The scope of the rules that keep outbound interfaces away from Docker's bridges."""
 
 ENCRYPTION: Final = "/encryption"
-"""The scope of IPsec, and the nftables rules that keep encrypted networks inside it."""
+"""The scope of the IPsec namespace's policies and associations, and the host's rules for them."""
+
+HOST_IPSEC: Final = "/host-ipsec"
+"""Compatibility with 0.12 and earlier: the scope of their IPsec, in the host's namespace."""
 
 MESH: Final = "/mesh"
 """The scope of the host's end of the routing mesh's link.
@@ -120,7 +123,7 @@ class VxlanDevice(KernelObject):
     ) -> VxlanDevice:
         """Return this node's VXLAN device for a VNI."""
         return cls(
-            ifname=names.vxlan_name(vni),
+            ifname=names.vxlan_name(vni, encrypted=encrypted),
             vni=vni,
             port=settings.port,
             local=settings.source,
@@ -130,6 +133,11 @@ class VxlanDevice(KernelObject):
             checksum=not (encrypted and settings.behind_nat),
             learns=learns,
         )
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether its socket belongs in the IPsec namespace."""
+        return self.source_ports[0] == names.ENCRYPTED_SOURCE_PORTS[0]
 
     @property
     def fixed(self) -> tuple[object, ...]:
@@ -428,6 +436,7 @@ class SetElement(KernelObject):
     """An element of a set in an nftables table; in a map, ``value`` is the key of ``data``.
 
     If ``types`` gives the set's type, the element is written without libnftables, which is quicker.
+    With ``is_last``, it is added after all other objects, because it sends packets to them.
     """
 
     identifiers: ClassVar = ("family", "table", "set", "value")
@@ -437,7 +446,11 @@ class SetElement(KernelObject):
     value: str
     data: str = ""
     types: str = field(default="", compare=False)
-    order: ClassVar[int] = 9
+    is_last: bool = field(default=False, compare=False)
+
+    @property
+    def order(self) -> int:
+        return 14 if self.is_last else 9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -531,7 +544,6 @@ class IpsecPolicy(KernelObject):
         port: UDP destination port of the VXLAN packets.
         version: IP version.
         spi: SPI of the association that encrypts the packets; None if they are dropped.
-        outdated: it does not continue with the templates of the host's own policy.
     """
 
     identifiers: ClassVar = ("local", "remote", "port", "version")
@@ -540,7 +552,6 @@ class IpsecPolicy(KernelObject):
     port: int
     version: int
     spi: int | None
-    outdated: bool = field(default=False, repr=False)
 
     @property
     def order(self) -> int:
@@ -559,7 +570,7 @@ class SecurityAssociation(KernelObject):
         outbound: whether this node is the source.
         udp_port: for ESP inside UDP, with a replay window and a long tag; 0 for Docker's format.
         key_id: with ``udp_port``, names the cluster key that it derives from.
-        packets: sent or received so far; only observed.
+        packets, size: the packets and bytes that it has carried so far; only observed.
     """
 
     identifiers: ClassVar = ("destination", "spi")
@@ -571,6 +582,7 @@ class SecurityAssociation(KernelObject):
     udp_port: int = 0
     key_id: int = 0
     packets: int = field(default=0, compare=False)
+    size: int = field(default=0, compare=False)
 
     @property
     def order(self) -> int:

@@ -21,7 +21,7 @@ def plan(
     """Return the operations that lead from the observed to the wanted state.
 
     Objects that disappear with their interface or table are not deleted explicitly. An object whose
-    content changes is replaced, not deleted first. The ``inet`` tables, which contain the guards,
+    content changes is replaced, not deleted first. The ``inet`` tables, which filter packets,
     are rewritten in place (:mod:`agent.nft.rewrite`).
 
     Args:

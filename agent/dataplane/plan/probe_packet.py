@@ -1,7 +1,7 @@
 """Builds path probes that the probe device cannot send itself. This module does no I/O.
 
-A VXLAN device has a single range of source ports, and IPsec selects packets by source port. Probes
-of encrypted paths are therefore assembled here and sent through a socket of the host.
+That device sends from the host's namespace. Probes of encrypted paths are therefore assembled here,
+and sent through a socket in the IPsec namespace.
 
 Source: RFC 7348 (VXLAN), RFC 791 and RFC 8200 (IP), RFC 768 (UDP), RFC 1071 (checksum).
 """

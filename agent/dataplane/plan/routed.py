@@ -61,7 +61,7 @@ class RoutedFabric(Fabric):
             yield firewall.local_address(subnet.gateway)
             # Packets to unknown addresses fail at once.
             yield Route(target=subnet.cidr, kind="unreachable")
-        devices = [names.vxlan_name(vni) for vni in self._network.vnis]
+        devices = self._network.devices
         versions = {subnet.cidr.version for subnet in self._network.subnets}
         yield from firewall.router_tables(devices, keep_ttl=versions if self._keeps_ttl else ())
         yield from self._multicast.router_objects()

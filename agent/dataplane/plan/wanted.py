@@ -251,7 +251,7 @@ class WantedNetwork:
         return self._device(endpoint.ip), endpoint.mac
 
     def _device(self, ip: IPAddress) -> str:
-        return names.vxlan_name(self.requested.vni_of(self._subnet(ip)))
+        return self.requested.device(self.requested.vni_of(self._subnet(ip)))
 
     def _subnet(self, ip: IPAddress) -> OverlaySubnet:
         subnet = self.requested.subnet_of(ip)
@@ -270,7 +270,7 @@ class WantedNetwork:
         targets = gateways.targets(self.requested.options)
         if any(subject == target.network_address for target in targets):
             return True
-        devices = [names.vxlan_name(vni) for vni in self.requested.vnis]
+        devices = self.requested.devices
         own = (subnet.gateway for subnet in self.requested.subnets)
         if subject in {"lo", *devices, *own}:
             return True
@@ -302,7 +302,7 @@ class WantedNetwork:
         yield from self.fabric.router_objects()
 
     def _vxlan_objects(self, vni: int) -> Iterator[KernelObject]:
-        name = names.vxlan_name(vni)
+        name = self.requested.device(vni)
         encrypted = self.requested.encrypted
         learns = self.fabric.learns
         yield VxlanDevice.create(self.settings, vni, self.mtu, encrypted=encrypted, learns=learns)

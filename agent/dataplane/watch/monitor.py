@@ -125,6 +125,9 @@ _ROUTER_FILTERS: Final = {
 _HOST_FILTERS: Final = {
     NETLINK_ROUTE: (*_CHANGES, *accept(NEWADDR, NEWROUTE, NEWQDISC)),
     NETLINK_NETFILTER: (),  # Unfiltered: only its name shows whether a table is ours.
+}
+_IPSEC_FILTERS: Final = {
+    **_ROUTER_FILTERS,
     NETLINK_XFRM: (
         IGNORE_OWN,
         *accept(xfrm.DELSA, xfrm.FLUSHSA, _XFRM_UPDSA),
@@ -135,6 +138,13 @@ _CONTAINER_LINK: Final = re.compile(r"veth.*|ov[0-9a-f]{12}")
 """The names of the engines' links to containers, and of ours until Docker moves them there."""
 _ROUTINE_LINK: Final = re.compile(f"{GATEWAY_BRIDGE}|{uplink_name('[0-9a-z]{12}')}")
 """The names of links that change with each container or network, and only matter when down."""
+_PROTOCOLS: Final = (
+    names.ROUTE_PROTOCOL,
+    names.MESH_PROTOCOL,
+    names.RESERVATION_PROTOCOL,
+    names.IPSEC_PROTOCOL,
+)
+_ROUTING_TABLES: Final = (names.MESH_ROUTING_TABLE, names.IPSEC_ROUTING_TABLE)
 _MESH_LINK_SUBNETS: Final = (ip_network("169.254.6.0/24"), ip_network("fe80::/80"))
 
 
@@ -255,7 +265,8 @@ class Monitor:
         if scope in self._scopes:
             return
         numbers = self._scopes[scope] = []
-        filters = _HOST_FILTERS if scope == HOST_SCOPE else _ROUTER_FILTERS
+        special = {HOST_SCOPE: _HOST_FILTERS, names.IPSEC_SCOPE: _IPSEC_FILTERS}
+        filters = special.get(scope, _ROUTER_FILTERS)
         for protocol, clauses in filters.items():
             try:
                 sock = subscribe(protocol, _GROUPS[protocol], clauses)
@@ -442,7 +453,7 @@ def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[
         elif entry.ip is not None:
             yield entry.ip if on_host else _in_router(entry.ip)
     elif kind == DELRULE:
-        if not on_host or rtnetlink.parse_rule(body).table == names.MESH_ROUTING_TABLE:
+        if not on_host or rtnetlink.parse_rule(body).table in _ROUTING_TABLES:
             yield Topic.ANYTHING
     else:
         values = attributes(body, 4)
@@ -454,7 +465,7 @@ def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[
 
 def _route_subjects(route: rtnetlink.RouteEntry, *, deleted: bool) -> Iterator[Subject]:
     target = route.target
-    if route.protocol in {names.ROUTE_PROTOCOL, names.MESH_PROTOCOL, names.RESERVATION_PROTOCOL}:
+    if route.protocol in _PROTOCOLS:
         single = route.protocol == names.ROUTE_PROTOCOL and target.num_addresses == 1
         if deleted:
             yield target.network_address if single else Topic.ANYTHING

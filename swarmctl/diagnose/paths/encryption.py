@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
+from swarm.contract import RUN_DIR
 from swarm.reports.facts import ProbeFacts
 from swarmctl.diagnose.check import Check, Status, failed, passed, unknown, warning
 
@@ -18,6 +19,7 @@ FORMATS: Final = {
     "esp": _PROTOCOL_50,
     "upgrading": _PROTOCOL_50,
 }
+_COUNTERS: Final = f"nsenter --net={RUN_DIR}/netns/ipsec cat /proc/net/xfrm_stat"
 _OPEN_PORT: Final = (
     "let all UDP packets to the data path port (4789 by default) pass {}, not only VXLAN or "
     "decrypted ones; or set 'esp-in-udp = false' in daemon.toml and allow IP protocol 50"
@@ -52,7 +54,7 @@ def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFac
     direction = f"from {node} to {peer}"
     between = f"between {node} and {peer}"
     gossip = f"start the daemon on {peer}, or open UDP 7946 {between}"
-    if probe.ipsec_conflict:
+    if probe.ipsec_conflict:  # Compatibility with 0.12 and earlier, which encrypt on the host
         return failed(
             NAME,
             f"the host's own IPsec policy '{probe.host_ipsec}' competes with that of encrypted "
@@ -103,14 +105,14 @@ def _judge_loss(node: str, peer: str, probe: ProbeFacts, back: ProbeFacts) -> Ch
     for host, rules in ((peer, back.drops), (node, probe.drops)):
         if rules:
             return failed(NAME, f"{text}: on {host}, {rules[0]} drops it", fix, "esp-blocked")
-    if probe.host_ipsec:
+    if probe.host_ipsec:  # Compatibility with 0.12 and earlier
         return failed(
             NAME,
             f"{text}; it is sent through the host's own IPsec policy '{probe.host_ipsec}'",
             f"let that policy cover all protocols and ports on both hosts, and {fix}",
             "host-ipsec",
         )
-    fix += f". If it does arrive, /proc/net/xfrm_stat on {peer} shows why it is rejected"
+    fix += f". If it does arrive, the IPsec counters on {peer} show why it is rejected: {_COUNTERS}"
     return failed(NAME, text, fix, "esp-blocked")
 
 

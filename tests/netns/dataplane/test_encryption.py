@@ -1,34 +1,118 @@
-"""Tests the protection of encrypted networks without kernel ESP. See tests/kernel for the rest."""
+"""The IPsec namespace, as far as it works without ESP in the kernel. See tests/kernel for the rest.
+
+A packet that only looks like ESP takes the same path between two namespaces as a real one.
+"""
 
 from __future__ import annotations
 
+import itertools
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, closing
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
-from support.namespaces import dataplanes, packets
-from support.namespaces.overlay import Overlay
+from kernel import wiretap
+from support.namespaces import dataplanes, packets, wire
+from support.namespaces.overlay import Overlay, network_of
+from support.waiting import eventually
 
+from agent.dataplane.drivers import drops
+from agent.dataplane.drivers.trace_table import TraceTable
 from agent.dataplane.model import IpsecKey
+from agent.dataplane.names import ESP_PORT
 from agent.dataplane.plan import ipsec_rules
-from agent.dataplane.plan.ipsec_keys import block_policy
-from agent.dataplane.plan.objects import Delete, IpsecPolicy, KernelObject, Put, keyed
-from agent.dataplane.plan.planner import plan
+from agent.dataplane.plan.objects import ENCRYPTION, Put
 from swarm.errors import HostError
+from swarm.linux.netns import in_netns
 
 pytestmark = pytest.mark.netns
 
-VNI = 0x1010
+SPI = b"\x80abc"
+STATEFUL = """table inet site {
+  chain input { type filter hook input priority 0; policy drop
+    iif lo accept; meta l4proto ipv6-icmp accept; ct state established,related accept
+    udp dport 4789 ct state new accept; meta l4proto 50 ct state new accept; }
+  chain output { type filter hook output priority 0; policy drop
+    oif lo accept; meta l4proto ipv6-icmp accept; ct state established,related accept
+    oifname eth0 udp dport 4789 ct state new accept; oifname eth0 meta l4proto 50 accept; }
+  chain forward { type filter hook forward priority 0; policy drop; }
+}"""
 
 
-def protection(node: Any, port: int = 4789) -> list[KernelObject]:
-    """Return the nftables rules and the policy that protect VNI 4112 on a node."""
-    index = int(node.sh("ip -o link show eth0").split(":")[0])
-    return [
-        *ipsec_rules.ipsec_tables(port, (index, "eth0"), esp_socket=(node.vtep, 61400)),
-        *ipsec_rules.encrypted_vni(VNI),
-        block_policy(port, node.vtep.version),
-    ]
+def skip_test_for_esp(node):
+    node.encryption._supported = True
+
+
+def accept_spi(node, version):
+    node.runner.execute(ENCRYPTION, [Put(ipsec_rules.inbound_spi(version, int.from_bytes(SPI)))])
+
+
+class Pair:
+    """Two nodes with an encrypted network, but no keys."""
+
+    def __init__(self, world, network, stack, *, v6=False, in_udp=True):
+        self.net, self.in_udp = network(1, encrypted=True), in_udp
+        self.switch, self.nodes = world.switched(v6=v6, planes=0)
+        self.one, self.two = self.nodes
+        for node in self.nodes:
+            node.settings = replace(node.settings, esp_in_udp=in_udp)
+            node.start()
+            node.in_worker(skip_test_for_esp)
+            node.plane.put_network(self.net)
+        self.a = world.attach(self.one, self.net, "10.0.1.2/24")
+        self.b = world.attach(self.two, self.net, "10.0.1.3/24")
+        world.gossip()
+        self.two.in_worker(accept_spi, self.two.vtep.version)
+        family = packets.family(str(self.one.vtep))
+        protocol = socket.IPPROTO_UDP if in_udp else wire.ESP
+        self.sockets = []
+        for node in self.nodes:
+            with in_netns(node.ipsec):
+                self.sockets.append(socket.socket(family, socket.SOCK_RAW, protocol))
+            stack.enter_context(self.sockets[-1])
+        self.numbers = itertools.count()
+
+    def passes(self, size=40, seconds=0.1, spi=SPI):
+        """Send a packet from the first namespace, and return whether it enters the second."""
+        sender, receiver = self.sockets
+        text = f"{next(self.numbers)}.".encode().rjust(size)
+        header = b"".join(n.to_bytes(2) for n in (4789, 4789, 12 + size, 0)) * self.in_udp
+        sender.sendto(header + spi + text, (str(self.two.vtep), 0))
+        receiver.settimeout(seconds)
+        try:
+            while not (packet := receiver.recv(1 << 16)).endswith(text):
+                pass
+        except TimeoutError:
+            return False
+        return not self.in_udp or packet[-size - 10 :][:2] == ESP_PORT.to_bytes(2)
+
+    def count_on_hosts(self):
+        """Return a function that says how many packets each host's firewall has seen since."""
+        esp = "udp dport 4789" if self.in_udp else "meta l4proto 50"
+        for node, hook in zip(self.nodes, ("output", "input"), strict=True):
+            chain = f'type filter hook {hook} priority 1; meta oifname != "lo" {esp} counter'
+            chain = chain if hook == "output" else chain.replace('meta oifname != "lo"', "")
+            node.sh(f"nft 'table inet count {{ chain c {{ {chain}; }}; }}'")
+        listing = "nft list table inet count | grep -o 'packets [0-9]*'"
+        return lambda: [int(node.sh(listing).split()[1]) for node in self.nodes]
+
+
+@pytest.fixture
+def world(tmp_path):
+    """Unlike that of the other tests here, it does not run each test twice."""
+    made = Overlay(tmp_path / "world")
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def pair(world, network):
+    with ExitStack() as stack:
+        yield lambda **options: Pair(world, network, stack, **options)
 
 
 def test_a_kernel_without_esp_is_refused_with_a_reason(world: Overlay, network: Any) -> None:
@@ -47,197 +131,235 @@ def test_a_kernel_without_esp_is_refused_with_a_reason(world: Overlay, network: 
         one.plane.put_network(network(1, encrypted=True))
     assert one.plane.check().drift == 0
     assert one.plane.stats().networks == 1
+    assert not one.encryption().exists
+
+
+@pytest.mark.parametrize(("v6", "in_udp"), [(False, True), (True, False)])
+def test_the_firewall_decides_although_most_packets_skip_it(pair, v6, in_udp):
+    site = pair(v6=v6, in_udp=in_udp)
+    for node in site.nodes:
+        node.sh(f"nft '{STATEFUL}'")
+    eventually(site.passes, True)
+    seen = site.count_on_hosts()
+
+    def skips_both_hosts():
+        before = seen()
+        return all(site.passes(seconds=5) for _ in range(5)) and seen() == before
+
+    eventually(skips_both_hosts, True)
+    for node, chain, other in ((site.one, "output", "daddr"), (site.two, "input", "saddr")):
+        peer = site.two if node is site.one else site.one
+        node.sh(f"nft insert rule inet site {chain} ip{'6' * v6} {other} {peer.vtep} drop")
+        eventually(site.passes, False)
+        assert not any(site.passes(seconds=0.02) for _ in range(5))
+        node.sh(f"nft 'flush table inet site; {STATEFUL}'")
+        eventually(site.passes, True)
+
+
+@pytest.mark.parametrize(("v6", "in_udp"), [(False, False), (True, True)])
+def test_without_programs_every_packet_meets_the_firewall(world, pair, v6, in_udp):
+    world.fast_path = False
+    site = pair(v6=v6, in_udp=in_udp)
+    eventually(site.passes, True)
+    seen = site.count_on_hosts()
+    assert all(site.passes(seconds=5) for _ in range(5))
+    assert seen() == [5, 5]
+    assert site.passes(size=3000, seconds=5), "in fragments"
+    if not in_udp:
+        assert not site.passes(spi=b"host"), "it may belong to the host's own IPsec"
+
+
+def test_a_trace_of_the_firewall_names_only_real_drops(world, pair):
+    """Our rules drop each packet that they have copied."""
+
+    def traced(node, peer):
+        table = TraceTable("trace", drops.rules(4789, [peer.vtep]), {})
+        with in_netns(node.netns), closing(table):
+            table.open()
+            site.passes()
+            return drops.read(table, [peer.vtep]).drops.get(peer.vtep)
+
+    world.fast_path = False
+    site = pair()
+    eventually(site.passes, True)
+    assert traced(site.one, site.two) is traced(site.two, site.one) is None
+    chain = "type filter hook output priority 0; udp dport 4789 drop"
+    site.one.sh(f"nft 'table inet site {{ chain c {{ {chain}; }}; }}'")
+    (rule,) = traced(site.one, site.two)
+    assert "table inet site" in rule
+
+
+def test_cached_packets_keep_what_the_host_does_to_them(pair):
+    site = pair()
+    label = "udp dport 4789 ip dscp set cs3 ip ttl set 9 meta mark set 7"
+    marked = 'type filter hook egress device "eth0" priority 0; udp dport 4789 meta mark != 7 drop'
+    site.one.sh(
+        f"nft 'table ip t {{ chain c {{ type filter hook output priority 0; {label}; }}; }}'"
+    )
+    site.one.sh(f"nft 'table netdev t {{ chain c {{ {marked}; }}; }}'")
+    eventually(site.passes, True)
+    site.switch.call(packets.capture_start, "p1")
+    assert all(site.passes(seconds=5) for _ in range(5))
+    frames = [frame for frame in site.switch.call(packets.finish, "capture") if SPI in frame]
+    assert [(frame[15], frame[22]) for frame in frames] == [(0x60, 9)] * 5
 
 
 @pytest.mark.parametrize("v6", [False, True])
-def test_the_kernel_shows_what_was_put(world: Overlay, v6: bool) -> None:
-    """A second plan is empty; a policy is replaced in place; other programs' policies stay."""
-    one, two = world.pair(v6=v6, planes=0)
-    version = one.vtep.version
-    wanted = keyed(protection(one))
-    allow = IpsecPolicy(local=one.vtep, remote=two.vtep, port=4789, version=version, spi=0x1234)
-    wanted[allow.key] = allow
-    operations = plan(wanted, {}, create_first=True)
-    kinds = [type(operation.object).__name__ for operation in operations]
-    assert kinds == ["PlannedTable"] * 2 + ["SetElement"] * 2 + ["IpsecPolicy"] * 2
-    state, _ = one.call(dataplanes.ipsec, one.settings, operations, wanted)
-    assert state == wanted
-    assert plan(wanted, state, create_first=True) == ()
-    shown = one.sh("ip xfrm policy")
-    assert "action block priority 1000" in shown
-    assert f"src {one.vtep}/{one.vtep.max_prefixlen}" in shown
-    assert "proto esp spi 0x00001234 reqid 13681891 mode transport" in shown
-    one.sh(
-        f"ip xfrm policy add dir out src {one.vtep} dst {two.vtep} proto udp dport 4789 "
-        "mark 0xd0c4e3 mask 0xffffffff priority 7; nft add table inet admin"
+def test_the_namespace_learns_the_mtu_of_the_hosts_route(pair, v6):
+    site = pair(v6=v6)
+    site.one.sh(f"ip route add {site.two.vtep} dev eth0 mtu 1400")
+    eventually(site.passes, True)
+    site.passes(size=1420, seconds=0.01)  # while the verdict on the small packet is cached
+    eventually(lambda: "mtu 1400" in site.one.in_ipsec(f"ip route get {site.two.vtep}"), True)
+    assert site.passes(size=1420, seconds=5)
+
+
+def test_a_host_that_reaches_its_peers_only_from_its_tunnel_address(pair):
+    site = pair()
+    site.one.sh(
+        "ip route del 192.0.2.0/24; ip route add 192.0.2.0/24 dev eth0 table 7;"
+        f"ip rule add from {site.one.vtep} table 7; nft '{STATEFUL}'"
     )
-    other = replace(allow, spi=0x9999)
-    state, _ = one.call(dataplanes.ipsec, one.settings, [Put(other)], wanted)
-    assert state == wanted | {other.key: other}
-    # An agent that had another port before finds and removes what is left of that.
-    outdated = [Put(replace(allow, port=4790)), *map(Put, ipsec_rules.encrypted_vni(7))]
-    state, _ = one.call(dataplanes.ipsec, one.settings, outdated)
-    state, _ = one.call(dataplanes.ipsec, one.settings, plan({}, state, create_first=True))
-    assert state == {}
-    assert "priority 7" in one.sh("ip xfrm policy")
-    assert one.sh("nft list tables") == "table inet admin\n"
-    state, _ = one.call(dataplanes.ipsec, one.settings, [Delete(allow)])
-    assert state == {}, "deleting what does not exist is no error"
+    site.one.plane.check()
+    eventually(site.passes, True)
 
 
-DAMAGE = (
-    "nft delete table inet overswarm-ipsec",
-    "nft delete table netdev overswarm-ipsec",
-    "nft flush chain inet overswarm-ipsec input-guard",
-    "nft 'insert rule inet overswarm-ipsec input-guard accept'",
-    (
-        "nft replace rule inet overswarm-ipsec output handle $(nft -a list chain inet "
-        "overswarm-ipsec output | grep -o 'drop # handle .*' | cut -d' ' -f4) accept"
-    ),
-    "nft delete element inet overswarm-ipsec secured '{ 0x1010 }'",
-    "nft add element inet overswarm-ipsec secured '{ 7 }'; nft add chain inet overswarm-ipsec more",
-    "nft 'add table inet overswarm-ipsec { flags dormant; }'",
-    "nft 'add chain inet overswarm-ipsec forward { policy drop; }'",
-    (
-        "nft 'flush table inet overswarm-ipsec; delete set inet overswarm-ipsec secured'; "
-        "nft 'add set inet overswarm-ipsec secured { type ipv6_addr; }'"
-    ),
-    "nft flush set netdev overswarm-ipsec vnis",
-    "ip link add x0 type veth peer name x1; ip link del eth0; ip link set x0 name eth0",
+@pytest.mark.parametrize("v6", [False, True])
+def test_no_plain_text_leaves_or_enters_after_all_flushes(pair, v6):
+    check_flushes(pair(v6=v6))
+
+
+def flush_in_user_namespace(directory):
+    for v6 in (False, True):
+        with ExitStack() as stack:
+            world = Overlay(Path(directory, str(v6)), fast_path=False)
+            stack.callback(world.close)
+            site = Pair(world, network_of, stack, v6=v6, in_udp=False)
+            eventually(site.passes, True)
+            assert site.one.plane.check().drift == 0
+            check_flushes(site)
+
+
+@pytest.mark.long
+def test_a_user_namespace_needs_no_header_rewriting(tmp_path):
+    module = "netns.dataplane.test_encryption"
+    code = f"import {module} as test; test.flush_in_user_namespace({str(tmp_path)!r})"
+    unshare = ("unshare", "--map-root-user", "--mount", "--net")
+    tests = Path(__file__).parents[2]
+    subprocess.run([*unshare, "env", f"PYTHONPATH={tests}", sys.executable, "-c", code], check=True)
+
+
+def check_flushes(site):
+    v6 = site.one.vtep.version == 6
+    one, two = site.nodes
+    tap = wiretap.Wiretap(site.switch.netns, "p1")
+    tap.forbid_network(site.net)
+    try:
+        one.stop()
+        one.sh("cd /proc/sys/net; echo 1 | tee ipv4/ip_forward ipv4/conf/all/accept_local")
+        one.sh("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding; nft flush ruleset")
+        one.in_ipsec("nft flush ruleset; ip xfrm policy flush; ip xfrm state flush")
+        eventually(lambda: one.ping(two.vtep), 1)
+        site.a.call(packets.send_payload, "10.0.1.3", 7778, b"secret", 3)
+        assert one.ping(two.vtep, timeout=5) == 1
+        assert tap.take_leaks() == []
+
+        # The control: only the TTL or a rule has kept them in. The other node does not let them in.
+        two.sh("nft flush ruleset")
+        site.b.call(packets.udp_count_start, "10.0.1.3")
+        ttl = "ipv6/conf/esp0/hop_limit" if v6 else "ipv4/ip_default_ttl"
+        one.in_ipsec(f"echo 64 > /proc/sys/net/{ttl}")
+        one.sh(f"ip -{one.vtep.version} rule del iif ovesp0 || true")
+        site.a.call(packets.send_payload, "10.0.1.3", 7778, b"secret", 3)
+        eventually(tap.take_leaks, bool)
+        assert one.ping(two.vtep, timeout=5) == 1
+        assert site.b.call(packets.finish, "count") == []
+    finally:
+        tap.close()
+        one.start()
+
+
+def test_a_program_on_the_host_cannot_send_plain_text_into_the_namespace(pair):
+    site = pair()
+    inner = wire.datagram("10.0.1.2", "10.0.1.3", ("02:42:0a:00:01:02", "02:42:0a:00:01:03"), 7778)
+    site.two.sh("nft flush ruleset")
+    with in_netns(site.two.netns), socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"ovesp0")
+        sock.sendto(wire.vxlan(0x1010, inner), (str(site.two.vtep), 4789))
+    eventually(lambda: site.two.encryption().dropped_in, 1)
+
+
+ON_HOST = (
+    "nft flush ruleset",
+    "nft flush chain ip overswarm-esp input",
+    "nft 'add table netdev overswarm-esp { flags dormant; }'",
+    "ip link set ovesp0 down",
+    "ip link set ovesp0 arp on",
+    "ip link del ovesp0",
+    "tc qdisc del dev ovesp0 clsact",
+    "ip link set eth0 mtu 1400",
+)
+INSIDE = (
+    "nft flush ruleset",
+    "ip xfrm policy flush",
+    "ip addr flush dev esp0",
+    "ip route flush all",
 )
 
 
-def test_damaged_rules_are_repaired(world: Overlay) -> None:
-    one, _ = world.pair(planes=0)
-    wanted = keyed(protection(one))
-    state, _ = one.call(dataplanes.ipsec, one.settings, plan(wanted, {}, create_first=True), wanted)
-    assert state == wanted
-    for damage in DAMAGE:
-        one.sh(damage)
-        wanted = keyed(protection(one))
-        state, _ = one.call(dataplanes.ipsec, one.settings, (), wanted)
-        operations = plan(wanted, state, create_first=True)
-        assert operations, damage
-        state, _ = one.call(dataplanes.ipsec, one.settings, operations, wanted)
-        assert state == wanted, damage
+def test_damage_is_repaired_without_waiting_for_a_check(world, pair):
+    def state():
+        listing = "nft -s list tables; ip xfrm policy; ip -br addr | cut -c 1-4,17-; ip route"
+        filters = one.sh("tc filter show dev ovesp0 ingress | grep -c overswarm || true")
+        mtus = one.sh("ip -o link | grep -E 'eth0|ovesp0' | grep -o 'mtu [0-9]*' | uniq | wc -l")
+        return one.in_ipsec(listing), filters, mtus
+
+    world.watching = True
+    site = pair()
+    one = site.one
+    eventually(site.passes, True)
+    intact = eventually(state, lambda found: "UP" in found[0])
+    for run, damage in (*((one.sh, it) for it in ON_HOST), *((one.in_ipsec, it) for it in INSIDE)):
+        run(damage)
+        eventually(state, intact)
+        eventually(lambda: one.plane.examine_path(*_path(world)).differences, ())
+        eventually(site.passes, True)
 
 
-def test_new_rules_leave_the_guard_attached(world: Overlay) -> None:
-    """Its chain and its VNIs stay, also if a plan's operations are repeated one by one."""
+def test_the_filter_of_plain_text_is_rewritten_in_place_or_the_log_says_so(pair):
+    """A chain that is recreated lets packets pass for a moment."""
 
-    def guard() -> list[str]:
-        lines = one.sh("nft -a list table inet overswarm-ipsec").splitlines()
-        return [line for line in lines if "chain input-guard" in line or "elements" in line]
+    def repair(damage):
+        one.in_ipsec(f"nft '{damage.format('inet overswarm')}'")
+        events = one.call(dataplanes.logged_warnings, dataplanes.plane, "check")
+        listing = one.in_ipsec("nft -a list table inet overswarm")
+        assert "meta ipsec missing" in listing
+        return listing.splitlines()[0] == handle, "nftables.recreated" in events
 
-    one, _ = world.pair(planes=0)
-    one.call(dataplanes.ipsec, one.settings, [Put(item) for item in protection(one)])
-    before = guard()
-    assert len(before) == 2
-    wanted = keyed(protection(one, 4790))
-    state, _ = one.call(dataplanes.ipsec, one.settings, (), wanted)
-    for operation in plan(wanted, state, create_first=True):
-        state, _ = one.call(dataplanes.ipsec, one.settings, [operation], wanted)
-        assert guard() == before, operation
-    assert state == wanted
+    one = pair().one
+    handle = one.in_ipsec("nft -a list table inet overswarm").splitlines()[0]
+    assert repair("flush table {0}") == (True, False)
+    assert repair("add chain {0} input {{ policy drop; }}") == (False, True)
 
 
-@pytest.mark.parametrize(
-    ("damage", "events"),
-    [
-        ("flush table {0}", []),
-        ("add chain {0} forward {{ policy drop; }}", ["nftables.recreated"]),
-        (
-            "flush table {0}; delete set {0} secured; add set {0} secured {{ type ipv6_addr; }}",
-            ["nftables.recreated"],
-        ),
-    ],
-)
-def test_a_guard_that_has_to_be_recreated_is_logged(world, damage, events):
-    one, _ = world.pair(planes=0)
-    wanted = keyed(protection(one))
-    one.call(dataplanes.ipsec, one.settings, plan(wanted, {}))
-    one.sh(f"nft '{damage.format('inet overswarm-ipsec')}'")
-    state, _ = one.call(dataplanes.ipsec, one.settings, (), wanted)
-    repair = (dataplanes.ipsec, one.settings, plan(wanted, state))
-    assert one.call(dataplanes.logged_warnings, *repair) == events
+def _path(world):
+    (_, a), (_, b) = world.endpoints.values()
+    return a.id, b.addresses[0].ip
 
 
-@pytest.mark.parametrize("port", [4789, pytest.param(4790, marks=pytest.mark.long)])
-def test_the_rules_drop_packets_in_both_directions(world: Overlay, network: Any, port: int) -> None:
-    """The rules match and count the packets of one VNI.
-
-    A plain network stands for an encrypted one without associations.
-    """
-    _, (one, two) = world.switched(network(1), network(2), port=port)
-    a = world.attach(one, network(1), "10.0.1.2/24")
-    b = world.attach(two, network(1), "10.0.1.3/24")
-    c = world.attach(one, network(2), "10.0.2.2/24")
-    world.attach(two, network(2), "10.0.2.3/24")
-    world.gossip()
-    assert a.ping("10.0.1.3") == c.ping("10.0.2.3") == 1
-    two.stop()  # its agent would remove the rules, because it has no encrypted network
-    two.call(dataplanes.ipsec, two.settings, [Put(item) for item in protection(two, port)])
-    assert a.ping("10.0.1.3", count=3, timeout=0.1) == 0
-    _, status = two.call(dataplanes.ipsec, two.settings)
-    assert (status.dropped_in, status.dropped_out) == (3, 0)
-    assert b.ping("10.0.1.2", count=3, timeout=0.1) == 0
-    _, status = two.call(dataplanes.ipsec, two.settings)
-    assert (status.dropped_in, status.dropped_out) == (3, 3)
-    # Without the first table, the second one still drops them.
-    two.sh("nft delete table inet overswarm-ipsec")
-    one.call(packets.udp_count_start, str(one.vtep), 9999)
-    assert b.ping("10.0.1.2", count=3, timeout=0.1) == 0
-    assert two.call(dataplanes.ipsec, two.settings)[1].dropped_out == 3
-    two.sh("nft delete table netdev overswarm-ipsec")
-    assert b.ping("10.0.1.2") == 1, "so it was the rules"
-    assert c.ping("10.0.2.3") == 1
-    one.call(packets.finish, "count")
-
-
-def test_a_container_cannot_use_the_tunnel_address(world: Overlay) -> None:
-    """The host forwards VXLAN packets with an encrypted network's VNI only without the rules."""
-    one, two = world.pair(planes=0)
-    container = world.container()
-    one.sh(
-        f"ip link add t0 type veth peer name t0 netns {container.process.pid}; ip link set t0 up; "
-        "ip addr add 198.51.100.1/24 dev t0; echo 1 > /proc/sys/net/ipv4/ip_forward; "
-        "nft add table ip nat; nft 'add chain ip nat p { type nat hook "
-        "postrouting priority 100; }'; "
-        "nft add rule ip nat p masquerade"
-    )
-    container.sh(
-        "ip link set t0 up; ip addr add 198.51.100.2/24 dev t0; "
-        "ip route add default via 198.51.100.1"
-    )
-    payload = b"\x08\0\0\0" + VNI.to_bytes(3, "big") + b"\0"
-    for expected, operations in ((3, []), (0, [Put(item) for item in protection(one)])):
-        one.call(dataplanes.ipsec, one.settings, operations)
-        two.call(packets.udp_count_start, str(two.vtep), 4789)
-        container.call(packets.send_payload, str(two.vtep), 4789, payload, 3)
-        assert two.call(packets.finish, "count") == [str(one.vtep)] * expected
-    assert one.call(dataplanes.ipsec, one.settings)[1].dropped_out == 3
-
-
-def test_the_policy_needs_no_nftables(world: Overlay) -> None:
-    """It drops everything from the source ports of encrypted networks, and nothing else."""
-    one, two = world.pair(planes=0)
-    one.sh(
-        f"ip link add secret type vxlan id {VNI} dstport 4789 local {one.vtep} "
-        f"srcport 61440 65535; "
-        f"ip link add plain type vxlan id 99 dstport 4789 local {one.vtep} srcport 32768 60999; "
-        "for d in secret plain; do ip link set $d up; "
-        f"bridge fdb append 02:00:00:00:00:01 dev $d dst {two.vtep}; done; "
-        "ip addr add 10.5.0.1/24 dev secret; ip addr add 10.6.0.1/24 dev plain; "
-        "ip neigh add 10.5.0.2 lladdr 02:00:00:00:00:01 dev secret; "
-        "ip neigh add 10.6.0.2 lladdr 02:00:00:00:00:01 dev plain"
-    )
-    one.call(dataplanes.ipsec, one.settings, [Put(block_policy(4789, 4))])
-    two.call(packets.capture_start, "eth0")
-    for last in range(40):  # each destination port gives another source port
-        for net in (5, 6):
-            one.call(packets.send_payload, f"10.{net}.0.2", 7000 + last, b"x")
-    frames = [frame for frame in two.call(packets.finish, "capture") if frame[23:24] == b"\x11"]
-    vnis = [int.from_bytes(frame[46:49], "big") for frame in frames]
-    assert vnis.count(99) == 40
-    assert VNI not in vnis
-    assert len({frame[34:36] for frame in frames}) > 20, "source ports"
+def test_a_new_agent_adopts_the_namespace_and_the_last_network_takes_it_along(world, pair):
+    site = pair()
+    one = site.one
+    one.restart()
+    one.in_worker(skip_test_for_esp)
+    assert one.plane.reconcile(world.wanted(one, site.net)).operations == 0
+    eventually(site.passes, True)
+    one.plane.detach(_path(world)[0])
+    one.plane.remove_network(site.net.id)
+    assert not one.encryption().exists
+    assert one.sh("ip -br link | cut -c 1-4; tc filter show dev eth0 ingress").split() == [
+        "lo",
+        "eth0",
+    ]
+    assert "esp" not in one.sh("nft list tables")
+    assert not one.call(dataplanes.send_encrypted_probe, 0x1010, site.two.vtep)

@@ -23,13 +23,15 @@ def test_the_hosts_tables_load_again_and_have_no_type_that_1_0_2_cannot_print(no
     ingress.record(nodes.one, "10.0.1.11")
     nodes.one.plane.set_second_address(nodes.two.vtep, ip_address("198.18.0.2"))
     nodes.one.stop()
-    tables = ipsec_rules.ipsec_tables(4789, (1, "lo"), esp_socket=(nodes.one.vtep, 61400))
-    objects = (*tables, *ipsec_rules.encrypted_vni(0xFFFFFE), firewall.bridges_table())
+    nodes.one.sh("ip link add gone index 900 type veth")
+    wiring = ipsec_rules.Wiring(settings=nodes.one.settings, link=900, source_routed=(900, "gone"))
+    tables = ipsec_rules.host_tables(wiring)
+    objects = (*tables, ipsec_rules.inbound_spi(4, 0xFFFFFFFE), firewall.bridges_table())
     commands = [firewall.command(item, put=True) for item in objects]
     commands += replace_commands(liveness_rules.table(4789, 4), {"plain-networks": {"4097": ""}})
     (tmp_path / "more").write_text("\n".join(commands))
     saved = nodes.one.sh(f"nft -f {tmp_path}/more; nft -s list ruleset")
-    assert {"ports", "tunnel", "forward", "ipsec"} < set(re.findall(r"overswarm-(\w+)", saved))
+    assert {"ports", "tunnel", "forward", "esp"} < set(re.findall(r"overswarm-(\w+)", saved))
     assert set(re.findall(r"typeof (.*)", saved)) == {"esp spi"}
 
     (tmp_path / "saved").write_text(saved)

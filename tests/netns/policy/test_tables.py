@@ -16,7 +16,7 @@ from agent.dataplane.names import outbound_name
 
 ON_HOST = {
     *(f"inet overswarm{each}" for each in ("", "-tunnel", "-forward", "-ports", "-mesh")),
-    *("inet overswarm-outbound", "inet overswarm-ipsec", "netdev overswarm-ipsec"),
+    *("inet overswarm-outbound", "ip overswarm-esp", "netdev overswarm-esp"),
     "inet overswarm-timeouts",
 }
 IN_ROUTER = {

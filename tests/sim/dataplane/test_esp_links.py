@@ -49,7 +49,7 @@ class Kernel(FakeKernel):
                 if self.fail_after is None:
                     raise HostError("injected")
             if isinstance(operation, Delete):
-                self.ipsec.pop(item.key, None)
+                self.scopes[scope].pop(item.key, None)
                 continue
             if isinstance(item, SecurityAssociation):
                 if item.key_material is None:
@@ -60,7 +60,7 @@ class Kernel(FakeKernel):
                     assert item.key_material not in self.used, "a counter or window has restarted"
                     self.used.add(item.key_material)
                     item = replace(item, key_material=None)
-            self.ipsec[item.key] = item
+            self.scopes[scope][item.key] = item
 
     def of_kind(self, *kinds):
         return [item for item in self.ipsec.values() if isinstance(item, kinds)]

@@ -20,6 +20,7 @@ from agent.dataplane import stall_watch
 from agent.places import HOST
 from support.namespaces.shell import sh
 from swarm.linux.libnftables import owner
+from swarm.linux.netns import in_netns, netns_exists
 from swarm.linux.nftables import Nftables
 
 
@@ -343,39 +344,21 @@ def link_formats(node: Any) -> dict[Any, str]:
     return {peer: link.format for peer, link in node.encryption._links.items()}
 
 
-def encryption() -> Any:
-    """Return this namespace's IPsec state, and the drop count for encrypted networks."""
+def encryption(netns: str) -> Any:
+    """Return the state of the IPsec namespace, and the plain packets that it has dropped."""
     from agent.dataplane.drivers import ipsec as driver
-    from agent.dataplane.names import IPSEC_TABLE
+    from agent.dataplane.names import TABLE
     from agent.dataplane.plan.objects import IpsecPolicy, SecurityAssociation
-    from agent.nft.compare import listed_elements
 
-    with Nftables() as nft:
-        tables = [nft.list_table(each, IPSEC_TABLE) or [] for each in ("inet", "netdev")]
-    dropped = [0, 0]
-    for rule in (item["rule"] for table in tables for item in table if "rule" in item):
-        counters = (part["counter"] for part in rule["expr"] if "counter" in part)
-        dropped[not rule["chain"].startswith("input")] += sum(each["packets"] for each in counters)
-    found = list(driver.observe(ipaddress.ip_address("0.0.0.0")))
+    found, table = [], []
+    if exists := netns_exists(netns):
+        with in_netns(netns), Nftables() as nft:
+            table = nft.list_table("inet", TABLE) or []
+            found = list(driver.observe(ipaddress.ip_address("0.0.0.0")))
+    parts = (part for item in table if "rule" in item for part in item["rule"]["expr"])
     return SimpleNamespace(
-        vnis={
-            int(vni) for table in tables for vnis in listed_elements(table).values() for vni in vnis
-        },
+        exists=exists,
         peers={each.remote for each in found if isinstance(each, IpsecPolicy) and each.spi},
         associations=sum(isinstance(each, SecurityAssociation) for each in found),
-        dropped_in=dropped[0],
-        dropped_out=dropped[1],
+        dropped_in=sum(part["counter"]["packets"] for part in parts if "counter" in part),
     )
-
-
-def ipsec(settings: Any, operations: Any = (), wanted: Any = None) -> tuple[dict[Any, Any], Any]:
-    """Execute IPsec operations in this namespace; return the resulting state and its counters."""
-    from agent.dataplane.kernel.kernel import Kernel
-    from agent.dataplane.plan.objects import ENCRYPTION
-
-    kernel = Kernel(settings, on_adopted=lambda: None)
-    try:
-        kernel.apply(ENCRYPTION, operations)
-        return kernel.observe(ENCRYPTION, wanted or {}), encryption()
-    finally:
-        kernel.close()

@@ -174,6 +174,18 @@ class Node(Child):
         """Return the path of a router's network namespace."""
         return str(self.settings.run_dir / "netns" / net.id[:12])
 
+    @property
+    def ipsec(self) -> str:
+        """The path of the IPsec namespace."""
+        return str(self.settings.run_dir / "netns/ipsec")
+
+    def in_ipsec(self, command: str) -> str:
+        """Run a shell command in the IPsec namespace."""
+        return self.sh(f"nsenter --net={self.ipsec} sh -ec {shlex.quote(command)}")
+
+    def encryption(self) -> Any:
+        return self.call(dataplanes.encryption, self.ipsec)
+
     def in_router(self, net: OverlayNetwork, command: str) -> str:
         """Run a shell command in the router of a network."""
         return self.sh(f"nsenter --net={self.router(net)} sh -c {shlex.quote(command)}")

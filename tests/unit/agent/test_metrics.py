@@ -51,7 +51,11 @@ def member_with(gossip: Gossip | None) -> Any:
     async def conntrack_usage():
         return {"": Usage(entries=9, limit=10)}
 
+    async def ipsec_errors():
+        return {"XfrmInNoStates": 4}
+
     dataplane = SimpleNamespace(
+        ipsec_errors=ipsec_errors,
         conntrack_usage=conntrack_usage,
         table_repairs=Counter(balancer=3, policy=2),
         peers=peers,
@@ -153,6 +157,7 @@ async def test_metrics_of_a_member() -> None:
     assert set(found["overswarm_gossip_queue_messages"]) == {
         ("membership",), ("events",), ("own",), ("relayed",), ("early",)
     }  # fmt: skip
+    assert found["overswarm_ipsec_errors_total"] == {("XfrmInNoStates",): 4.0}
     assert found["overswarm_gossip_network_peers"] == {("net-a",): 0.0}
     assert found["overswarm_gossip_network_in_sync"] == {("net-a",): 1.0}
     assert found["overswarm_gossip_network_syncs_total"] == {("net-a",): 0.0}

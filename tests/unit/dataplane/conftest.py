@@ -22,10 +22,10 @@ from agent.dataplane.model import (
     RemoteEndpoint,
     VxlanCounters,
 )
-from agent.dataplane.plan.ipsec_rules import SETS
 from agent.dataplane.plan.objects import (
     ENCRYPTION,
     FORWARDING,
+    HOST_IPSEC,
     ISOLATION,
     MESH,
     OUTBOUND,
@@ -64,6 +64,7 @@ class FakeKernel:
         self.scopes: dict[str, dict[Key, KernelObject]] = {
             scope: {} for scope in (TUNNEL, OUTBOUND, FORWARDING, ISOLATION, ENCRYPTION, MESH)
         }
+        self.scopes[HOST_IPSEC] = {}
         self.bridge_names: set[str] = set()
         self.firewalld = False
         self.copies = True
@@ -74,7 +75,6 @@ class FakeKernel:
         self.mtu: int | None = 1500
         self.unsupported = ""
         self.support_checks = 0
-        self.check_protection = True
         self.host_routes: tuple[HostRoute, ...] = ()
         self.applied = 0
         self.fail_after: int | None = None
@@ -88,7 +88,8 @@ class FakeKernel:
     @property
     def held(self) -> dict[str, dict[Key, KernelObject]]:
         """The routers."""
-        return {name: held for name, held in self.scopes.items() if not name.startswith("/")}
+        others = ("/", names.IPSEC_SCOPE)
+        return {name: held for name, held in self.scopes.items() if not name.startswith(others)}
 
     @property
     def outbound(self) -> dict[Key, KernelObject]:
@@ -112,7 +113,8 @@ class FakeKernel:
         held = self.scopes.get(name, {}).values()
         return RouterLinks(
             {item.endpoint_id for item in held if isinstance(item, VethPort)},
-            {item.vni for item in held if isinstance(item, VxlanDevice)},
+            {item.ifname for item in held if isinstance(item, VxlanDevice)},
+            set(),
         )
 
     def remove_router(self, name: str) -> None:
@@ -170,7 +172,10 @@ class FakeKernel:
     def shares_outbound_prefix(self) -> bool:
         return False
 
-    def has_egress_hook(self) -> bool:
+    def has_source_routing(self) -> bool:
+        return False
+
+    def can_log_packets(self) -> bool:
         return True
 
     def can_copy_packets(self) -> bool:
@@ -190,8 +195,17 @@ class FakeKernel:
     def ipsec_errors(self) -> dict[str, int]:
         return {}
 
-    def open_esp_socket(self) -> Any:
-        return SimpleNamespace(getsockname=lambda: (str(VTEP), 61400))
+    def open_ipsec_namespace(self, mtu: int) -> tuple[int, int]:
+        if names.IPSEC_SCOPE in self.scopes:
+            return 9, 0
+        self.scopes[names.IPSEC_SCOPE] = {}
+        return 9, 2
+
+    def open_ipsec_sockets(self, inherited: Any) -> Any:
+        return inherited or SimpleNamespace()
+
+    def remove_ipsec_namespace(self) -> None:
+        self.scopes.pop(names.IPSEC_SCOPE, None)
 
     def open_probe_device(self, vni: int) -> None:
         pass
@@ -219,7 +233,7 @@ class FakeKernel:
 
     def apply(self, scope: str, operations: Sequence[Operation]) -> None:
         """Execute operations, or fail where the test wants it."""
-        for operation, following in zip(operations, [*operations[1:], None], strict=True):
+        for operation in operations:
             if self.fail_after is not None:
                 if self.fail_after == 0:
                     self.fail_after = None
@@ -231,35 +245,8 @@ class FakeKernel:
             else:
                 self._check_element(self.scopes[scope], operation)
                 self._put(self.scopes[scope], operation.object)
-            # Consecutive nftables operations are one transaction.
-            if not (following and isinstance(following.object, PlannedTable | SetElement)):
-                self.assert_protected()
 
     # --- what the kernel does ----------------------------------------------------------------
-
-    def assert_protected(self) -> None:
-        """Check that both layers protect each encrypted network, between any two operations."""
-        if not self.check_protection:
-            return
-        blocked = any(isinstance(i, IpsecPolicy) and i.spi is None for i in self.ipsec.values())
-        for router in self.held.values():
-            for item in router.values():
-                if isinstance(item, VxlanDevice) and item.source_ports == names.source_ports(
-                    encrypted=True
-                ):
-                    for family in ("inet", "netdev"):
-                        element = (
-                            SetElement,
-                            family,
-                            names.IPSEC_TABLE,
-                            SETS[family],
-                            str(item.vni),
-                        )
-                        assert {
-                            (PlannedTable, family, names.IPSEC_TABLE),
-                            element,
-                        } <= self.ipsec.keys()
-                    assert blocked
 
     @staticmethod
     def _check_element(held: dict[Key, KernelObject], put: Put) -> None:
@@ -269,10 +256,16 @@ class FakeKernel:
             assert old is not None if put.replaces else old in {None, item}
 
     def _put(self, held: dict[Key, KernelObject], item: KernelObject) -> None:
-        if not isinstance(item, VxlanDevice | VethPort) and item.ifname not in {None, "lo"}:
+        if not isinstance(item, VxlanDevice | VethPort) and item.ifname not in {
+            None,
+            "lo",
+            names.IPSEC_PEER,
+        }:
             assert find_link(held, item.ifname), f"{item} before its interface"
         match item:
             case VxlanDevice():
+                if item.is_encrypted:
+                    assert (PlannedTable, "inet", names.TABLE) in self.scopes[names.IPSEC_SCOPE]
                 old = held.get(item.key)
                 assert old is None or (isinstance(old, VxlanDevice) and old.fixed == item.fixed)
                 for other in (other for router in self.held.values() for other in router.values()):
@@ -296,6 +289,8 @@ class FakeKernel:
                 self._delete_elements(held, item)
             case SetElement():
                 assert (PlannedTable, item.family, item.table) in held, "an element before its set"
+            case SecurityAssociation():
+                assert names.IPSEC_SCOPE in self.scopes
             case IpsecPolicy(spi=int()):
                 assert any(
                     isinstance(sa, SecurityAssociation)

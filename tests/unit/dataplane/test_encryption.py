@@ -1,7 +1,8 @@
-"""Encrypted networks are protected in every order of events."""
+"""Encrypted networks have their namespace and associations in every order of events."""
 
 from __future__ import annotations
 
+import itertools
 from dataclasses import replace
 from typing import Any
 
@@ -9,11 +10,11 @@ import pytest
 from support.namespaces.peers import put_peer, remove_peer, set_peers
 
 from agent.dataplane.model import DataplaneSettings, WantedState
+from agent.dataplane.names import IPSEC_SCOPE
 from agent.dataplane.plan import ipsec_keys
 from agent.dataplane.plan.objects import (
     Delete,
     IpsecPolicy,
-    PlannedTable,
     Put,
     SecurityAssociation,
     SetElement,
@@ -49,33 +50,56 @@ def record(kernel: Any) -> list[Any]:
     return seen
 
 
-def kinds(operations: list[Any]) -> list[str]:
-    return [type(operation.object).__name__ for operation in operations]
+def spis(kernel: Any) -> set[int]:
+    return {int(item.value) for item in kernel.ipsec.values() if isinstance(item, SetElement)}
 
 
-def test_protection_comes_first_and_goes_last(
-    make: Any, settings: DataplaneSettings, kernel: Any
-) -> None:
+def test_the_namespace_comes_with_the_first_network_and_goes_with_the_last(make, settings, kernel):
     reconciler = Reconciler(settings, kernel)
     reconciler.encryption.set_keys(keys(make, 1, 2, 3), 0)
-    seen = record(kernel)
-    reconciler.put_network(encrypted(make))
-    order = kinds(seen)
-    assert order[:5] == ["PlannedTable"] * 2 + ["SetElement"] * 2 + ["IpsecPolicy"]
-    assert "VxlanDevice" in order[5:]
+    reconciler.put_network(make.network(3))
+    assert reconciler.encryption.check(0).drift == 0
+    assert IPSEC_SCOPE not in kernel.scopes
+    for number in (1, 2):
+        reconciler.put_network(encrypted(make, number))
     put_peer(reconciler, make.remote(1, 20))
     assert len(associations(kernel)) == 7
-    seen.clear()
+    assert spis(kernel) == {item.spi for item in associations(kernel) if not item.outbound}
     reconciler.remove_network(encrypted(make).id)
-    expected = [
-        "IpsecPolicy",
-        *["SecurityAssociation"] * 7,
-        "IpsecPolicy",
-        "PlannedTable",
-        "PlannedTable",
-    ]
-    assert kinds(seen)[: len(expected)] == expected
+    assert IPSEC_SCOPE in kernel.scopes
+    assert spis(kernel) == set()
+    reconciler.remove_network(encrypted(make, 2).id)
     assert kernel.ipsec == {}
+    assert IPSEC_SCOPE not in kernel.scopes
+
+
+def test_a_network_that_cannot_be_created_leaves_no_namespace(make, settings, kernel):
+    for step in itertools.count():
+        kernel.fail_after = step
+        try:
+            Reconciler(settings, kernel).put_network(encrypted(make))
+        except HostError:
+            assert IPSEC_SCOPE not in kernel.scopes, step
+        else:
+            break
+    assert step > 10
+
+
+def test_decrypted_bytes_are_counted_across_keys(make, settings, kernel):
+    node = Reconciler(settings, kernel)
+    node.encryption.set_keys(keys(make, 1, 2, 3), 0)
+    node.put_network(encrypted(make))
+    put_peer(node, make.remote(1, 20))
+    kernel.associations = lambda: associations(kernel)
+    first, second, *_ = (item for item in associations(kernel) if not item.outbound)
+    for item, size, total in (
+        (first, 100, 100),
+        (first, 150, 150),
+        (second, 7, 157),
+        (first, 3, 160),
+    ):
+        kernel.ipsec[item.key] = replace(item, size=size)
+        assert node.encryption.received_bytes() == {item.source: total}
 
 
 def test_there_are_associations_for_each_node_on_an_encrypted_network(
@@ -120,6 +144,7 @@ def test_rotation_creates_first_and_keeps_withdrawn_keys_for_a_while(
         (Put, SecurityAssociation, False),
         (Put, SecurityAssociation, True),
         (Put, IpsecPolicy, None),
+        *[(Put, SetElement, None)] * 2,
     ]
     assert seen[3].object.spi == seen[2].object.spi == ipsec_keys.spi(local, remote, 3)
     assert len(associations(kernel)) == 10
@@ -127,7 +152,8 @@ def test_rotation_creates_first_and_keeps_withdrawn_keys_for_a_while(
     assert reconciler.encryption.check(100 + ipsec_keys.GRACE - 1).drift == 0
     assert seen == []
     assert reconciler.encryption.check(100 + ipsec_keys.GRACE).drift == 0, "expiry is not drift"
-    assert [type(op) for op in seen] == [Delete] * 3
+    assert [type(op) for op in seen] == [Delete] * 5
+    seen[:] = [op for op in seen if isinstance(op.object, SecurityAssociation)]
     assert seen[0].object.spi == ipsec_keys.spi(local, remote, 2)
     assert {op.object.spi for op in seen[1:]} == {
         ipsec_keys.spi(remote, local, 1, short=short) for short in (False, True)
@@ -150,7 +176,6 @@ def test_a_network_may_come_before_its_keys(
     assert not any(isinstance(item, IpsecPolicy) and item.spi for item in kernel.ipsec.values())
     assert reconciler.encryption.check(ipsec_keys.GRACE).failures == ()
     assert associations(kernel) == []
-    kernel.assert_protected()
 
 
 @pytest.mark.parametrize("first", ["keys", "reconcile", "check"])
@@ -219,28 +244,13 @@ def test_without_esp_a_network_is_rejected_and_its_old_router_removed(
     successor.put_network(encrypted(make))
 
 
-def test_an_unfinished_network_stays_protected(
-    make: Any, settings: DataplaneSettings, kernel: Any
-) -> None:
-    """Its router may exist, so the rules stay until it is removed."""
-    Reconciler(settings, kernel).put_network(encrypted(make))
-    kernel.held[encrypted(make).id[:12]].pop((PlannedTable, "inet", "overswarm"))
-    apply = kernel.apply
-
-    def failing(scope: str, operations: Any) -> None:
-        if scope == encrypted(make).id[:12]:
-            raise HostError("nftables does not work")
-        apply(scope, operations)
-
-    kernel.apply = failing
-    successor = Reconciler(settings, kernel)
-    assert reconcile(successor, WantedState(networks=(encrypted(make),))).failed
-    kernel.apply = apply
-    assert successor.encryption.check(0).drift == 0
-    kernel.assert_protected()
-    assert any(isinstance(item, SetElement) for item in kernel.ipsec.values())
-    successor.remove_network(encrypted(make).id)
-    assert kernel.ipsec == kernel.held == {}
+def test_a_takeover_replaces_a_plain_device_of_an_encrypted_network_at_once(make, settings, kernel):
+    Reconciler(settings, kernel).put_network(make.network(1))
+    reconcile(Reconciler(settings, kernel), WantedState(networks=(encrypted(make),)), defer=True)
+    (device,) = [
+        item for item in kernel.held["network1xxxx"].values() if isinstance(item, VxlanDevice)
+    ]
+    assert device.is_encrypted
 
 
 def test_a_network_changes_between_plain_and_encrypted(
@@ -265,14 +275,10 @@ def test_a_check_repairs(make: Any, settings: DataplaneSettings, kernel: Any) ->
     put_peer(reconciler, make.remote(1, 20))
     before = dict(kernel.ipsec)
     kernel.ipsec.clear()
-    kernel.check_protection = False
     assert reconciler.encryption.check(0).drift == len(before)
     assert kernel.ipsec == before
-    kernel.check_protection = True
-    kernel.device = (7, "bond0")
-    assert reconciler.encryption.check(0).drift > 0
-    chains = kernel.ipsec[PlannedTable, "netdev", "overswarm-ipsec"].definition.chains
-    assert [name for name, chain in chains.items() if chain.hook] == [f"egress-7-{b'bond0'.hex()}"]
+    kernel.scopes[IPSEC_SCOPE].clear()
+    assert reconciler.encryption.check(0).drift == len(kernel.scopes[IPSEC_SCOPE]) > 0
     kernel.mtu = None  # no device has the tunnel address for a moment
     assert reconciler.encryption.check(0).drift == 0
 

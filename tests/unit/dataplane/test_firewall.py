@@ -22,7 +22,6 @@ SUBNET = OverlaySubnet(
 NETWORK = OverlayNetwork(id="n" * 25, name="n", subnets=(SUBNET,))
 TABLES = [
     *firewall.router_tables(["vx-001000", "vx-001001"]),
-    *ipsec_rules.ipsec_tables(4789, (2, "eth0")),
     firewall.outbound_table(4789),
     firewall.closed_table([4, 6]),
     *(multicast._table(NETWORK, version) for version in (4, 6)),
@@ -38,8 +37,6 @@ def test_the_previous_release_recognises_the_tables() -> None:
         "780d2daafbe2c9ec",  # but for this one, which now admits errors about the MTU
         "6666c0a97b704632",
         "0017ae5392737c79",
-        "1f8dc3c0e583763e",  # and these two, which have changed again since 0.11.0
-        "38cfe106dbd5d8ba",
         "30e0fa8812aa2384",  # and this one, which now guards the loopback addresses
         "1e13f54e6142ee55",  # and this one, which now counts what it drops
         "cae0a7041ecda8bf",
@@ -49,11 +46,11 @@ def test_the_previous_release_recognises_the_tables() -> None:
     assert found == [f"layout-{digest}" for digest in digests]
 
 
-def test_a_tunnel_packet_passes_few_filter_chains_on_the_host() -> None:
-    """Each one costs every encrypted segment time; see "The host's chains" in dataplane.md."""
+def test_a_tunnel_packet_passes_few_filter_chains_on_the_host(settings) -> None:
+    """Each one costs every uncached segment time; see "The host's chains" in dataplane.md."""
     planned = (
         tunnel_rules.table(4789, 4, [4097]),
-        *ipsec_rules.ipsec_tables(4789, (2, "eth0"), esp_socket=(SUBNET.gateway, 61400)),
+        *ipsec_rules.host_tables(ipsec_rules.Wiring(settings=settings, link=9)),
         firewall.outbound_table(4789),
         firewall.closed_table([4, 6]),
     )
@@ -63,7 +60,7 @@ def test_a_tunnel_packet_passes_few_filter_chains_on_the_host() -> None:
     chains = (chain for table in tables for chain in table.chains.values() if chain.hook)
     hooks = Counter(chain.hook.split()[0] for chain in chains if chain.type != "nat")
     del hooks["forward"]
-    assert hooks == {"prerouting": 3, "input": 5, "output": 2, "postrouting": 2, "egress": 1}
+    assert hooks == {"prerouting": 4, "input": 4, "output": 3, "postrouting": 1, "ingress": 1}
 
 
 def test_a_table_is_replaced_in_one_transaction() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.dataplane.kernel.ipsec_errors import TOLERATED, WINDOW, RecentErrors
+from agent.dataplane.kernel.ipsec_errors import TOLERATED, WINDOW, RecentErrors, combine
 
 
 def causes(*samples: tuple[float, int]) -> list[str]:
@@ -25,3 +25,9 @@ def test_a_burst_is_forgotten_after_the_window() -> None:
 
 def test_rare_samples_do_not_turn_a_trickle_into_a_problem() -> None:
     assert causes((0, 0), (10 * WINDOW, 10 * TOLERATED)) == []
+
+
+def test_only_the_hosts_unknown_spis_count_beside_the_namespaces_errors() -> None:
+    inside, on_host = ({"XfrmInNoStates": count, "XfrmInError": count} for count in (1, 10))
+    assert combine(inside, on_host) == {"XfrmInNoStates": 11, "XfrmInError": 1}
+    assert combine({}, {}) == {}

@@ -54,7 +54,7 @@ def test_lost_reports_raise_no_suspicion(liveness):
     def recv(_):
         raise errors.pop() if errors else BlockingIOError
 
-    reports = liveness._reports = PacketLog.__new__(PacketLog)
+    reports = liveness._reports[0] = PacketLog.__new__(PacketLog)
     reports._socket = SimpleNamespace(recv=recv)
     reports.has_gap = False
     detector = liveness._detector

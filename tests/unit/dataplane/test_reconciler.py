@@ -54,8 +54,8 @@ def assert_in_wanted_state(reconciler: Reconciler, kernel: Any) -> None:
         assert plan(wanted, held) == ()
     assert kernel.outbound == reconciler.outbound.objects()
     assert bool(kernel.scopes[TUNNEL]) == bool(reconciler.networks)
-    wanted = reconciler.encryption.objects(*reconciler.encryption._encrypted())
-    if kernel.ipsec != wanted:  # a deletion has failed, so more than necessary is protected
+    wanted = reconciler.encryption._wanted()
+    if kernel.ipsec != wanted:  # a deletion has failed, so there is more than necessary
         assert kernel.ipsec.keys() > wanted.keys()
         assert reconciler.encryption.check(0).failures == ()
         assert kernel.ipsec == wanted
