@@ -30,6 +30,10 @@ packets.servers.append(sock and sock.dup())
 ON_HOST = "ip xfrm state; ip xfrm policy; nft list tables | grep -E 'ipsec|upgrade' || true"
 GENUINE, FORGED = 7779, 7778
 """UDP ports."""
+TRACKING = "table inet own { chain c { type filter hook input priority 0; ct state new accept; }; }"
+"""Turns on connection tracking, which changes how the kernel verifies checksums."""
+SIZE = 100
+"""Bytes in a datagram. The kernel verifies the checksums of smaller ones in another way."""
 
 
 class Upgrade:
@@ -55,6 +59,7 @@ class Upgrade:
         self.wiretap.forbid_network(self.networks[0])
         for node in nodes:
             node.settings = replace(node.settings, esp_in_udp=in_udp)
+            node.sh(f"nft '{TRACKING}'")
             node.start()
             node.plane.set_keys(KEYS[:3])
             for net in self.networks:
@@ -122,14 +127,14 @@ class Steps:
 
     def try_network(self, step):
         self.count += 1
-        number = str(self.count).encode()
+        number = str(self.count).encode().ljust(SIZE)
         for frame in self.forgeries:
             self.forger.send(frame)
         self.control.recv(100)  # The plain network gets the second forgery.
         for sender, receiver in (self.ends, self.ends[::-1]):
             sender.sendto(number, receiver.getsockname())
             try:
-                while receiver.recv(100) != number:
+                while receiver.recv(SIZE) != number:
                     pass  # A bridge may duplicate a frame.
             except TimeoutError:
                 self.faults.append(f"lost from {sender.getsockname()[0]} after {step}")

@@ -123,19 +123,21 @@ class HostIpsec:
         port = self._settings.port
         is_vxlan = f"{HAS_VNI} udp dport {port}"
         is_relayed = f"meta priority {_RELAYED} {is_vxlan}"
-        leaving = f"{FROM_NAMESPACE} {is_vxlan} meta priority set {_RELAYED} goto send"
+        plain = [f"{FROM_NAMESPACE} {is_vxlan} meta priority set {_RELAYED} goto send"]
         guard = (f"{is_relayed} ipsec out reqid {names.IPSEC_REQID} accept", f"{is_relayed} drop")
         received = []
         if receives:
             for layer in _HOST_LAYERS:
                 decrypted = f"ipsec in spnum {layer} reqid {names.IPSEC_REQID}"
-                received.append(f"{decrypted} udp dport {port} goto receive")
+                plain.append(f"{decrypted} udp dport {port} goto receive")
         if receives and self._settings.esp_in_udp:
             spis = {PROBE_SPI, *(item.spi for item in self._associations() if not item.outbound)}
             is_new = f"@th,64,32 != {{ {', '.join(map(str, sorted(spis)))} }}"
             received.append(f"{IS_ESP_IN_UDP} udp dport {port} {is_new} goto receive-udp")
         chains = {
-            "prerouting": Chain("prerouting priority -351", (leaving,)),
+            # Before connection tracking. The sum that it leaves in a decrypted packet would be
+            # wrong after the link, and the namespace would drop the packet as damaged.
+            "prerouting": Chain("prerouting priority -351", tuple(plain)),
             "postrouting": Chain("postrouting priority 299", guard),
             # Before the old table, which passes all ESP in UDP to the host's socket.
             "input": Chain("input priority 499", tuple(received)),
