@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from unittest import mock
 
 import pytest
@@ -26,11 +25,9 @@ def test_only_a_missing_feature_is_reported_with_its_remedy(
     assert "CONFIG_NF_CONNTRACK_ZONES" in failed["conntrack zones"].error
 
 
-@pytest.mark.parametrize("name", ["has_egress_hook", "has_timeout_policies", "can_copy_packets"])
+@pytest.mark.parametrize("name", ["can_log_packets", "has_timeout_policies", "can_copy_packets"])
 def test_a_failure_of_the_nftables_helper_is_not_taken_for_a_missing_feature(name: str) -> None:
     probe = getattr(features, name).__wrapped__
-    if name == "has_egress_hook":
-        probe = functools.partial(probe, filter_only=True)
     with (
         mock.patch.object(owner.sys, "executable", "/nonexistent"),
         mock.patch.object(owner, "_pool", owner._Pool()),
@@ -43,4 +40,5 @@ def test_rules_that_the_kernel_rejects_mean_a_missing_feature(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(features, "_EGRESS", "add rule inet missing chain drop")
-    assert not features.has_egress_hook.__wrapped__(filter_only=True)
+    monkeypatch.setattr(features.privileges, "can_rewrite_headers", lambda: True)
+    assert not features.has_egress_hook.__wrapped__()

@@ -63,9 +63,10 @@ def use_release(old_modules, monkeypatch):
             return reply, association
 
     def use(is_old):
-        def create(settings, *args):
-            kind = OldLink if is_old(settings.vtep) else Link
-            return kind(settings, *args)
+        def create(settings, peer, existing, entropy, on_host):
+            if is_old(settings.vtep):
+                return OldLink(settings, peer, existing, entropy)
+            return Link(settings, peer, existing, entropy, on_host)
 
         monkeypatch.setattr("agent.dataplane.host.encryption.Link", create)
 
