@@ -31,7 +31,10 @@ def test_an_error_belongs_to_its_call():
     assert futures[2].result(0) == 255
 
 
-def test_ctrl_c_does_not_wait_for_a_call():
+def test_ctrl_c_does_not_wait_for_a_call(request):
+    # A command in the background inherits an ignored SIGINT.
+    inherited = signal.signal(signal.SIGINT, signal.default_int_handler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, inherited))
     is_over = threading.Event()
 
     def hang():
