@@ -32,7 +32,7 @@ FOLDERS: Final = {
 
 BENCHMARKS: Final = (
     *("application", "full_stack", "fastpath", "bridged", "ipvs", "unreachable", "tasks", "images"),
-    *("deploy", "compose_commands", "stats"),
+    *("deploy", "compose_commands", "over_ssh", "stats"),
     *("names", "polls", "quorum_polls", "dense_host", "many_projects", "restart", "lost_leader"),
     *("many_nodes", "gossip_detection", "fleet", "migration", "idle"),
 )
