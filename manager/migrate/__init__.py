@@ -11,6 +11,6 @@ libraries. Docker's files are never modified. Start reading in ``__main__``, whi
 - ``unfinished``: keeps restart delays, and explains updates in progress;
 - ``report``: builds the output of ``swarm migrate check``.
 
-``docs/start/migrate.md`` describes the procedure, and ``proto/overswarm/dockerd/raft.proto`` the
-files.
+``docs/docker-swarm/migrate.md`` describes the procedure, and ``proto/overswarm/dockerd/raft.proto``
+the files.
 """

@@ -3,7 +3,7 @@
 An update advances, fails and restarts tasks by Docker's rules and on Docker's facts: its periods
 begin when a task becomes healthy. The wait for a task to listen delays the stop of a serving task,
 the end of a server's monitoring period, and the report that the update is complete.
-``docs/reference/differences.md`` names the exceptions.
+``docs/docker-swarm/differences.md`` names the exceptions.
 
 An update is identified by its start time, and its progress is in the states of the slots. The
 service is written only when the status changes.

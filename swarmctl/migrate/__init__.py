@@ -1,7 +1,7 @@
 """``swarm migrate``: takes over a Docker swarm, moves its nodes to our agent, and can undo both.
 
 Start reading at ``forward``, which runs the steps in order. An interrupted command can be resumed,
-because ``journal`` records its progress. ``docs/start/migrate.md`` describes the procedure.
+because ``journal`` records its progress. ``docs/docker-swarm/migrate.md`` has the procedure.
 
 - ``check``, ``status`` and ``plan`` examine the host without changing it. ``rehearsal`` runs
   :mod:`agent.rehearsal`, which tries the host's networks and tasks. ``engine_settings`` examines

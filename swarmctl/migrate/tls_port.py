@@ -90,7 +90,7 @@ def undo_advice() -> str:
         return ""
     return (
         f"Overswarm's daemon still has the TLS port {settings['api-addr']}. To give it to"
-        " Docker, follow 'Move the port back' in the manual's operations/tls-port.md. Those"
+        " Docker, follow 'Move the port back' in docs/docker-swarm/tls-port.md. Those"
         " commands include the restart of Docker."
     )
 

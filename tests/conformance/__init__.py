@@ -18,7 +18,7 @@ only the commands, and review what was recorded::
       ID                      Docker's output, both streams
       [exit 1]                its exit code, unless that is 0
     ! Topic                   Overswarm differs on purpose: "Topic" is a row of a table in
-                              docs/reference/differences.md
+                              docs/docker-swarm/differences.md
       ...                     Overswarm's output; "RECORD=overswarm" fills it in
 
 A step can claim to show what happens to a field of a spec. An earlier command must contain the

@@ -9,7 +9,7 @@ from pathlib import Path
 from conformance.scenario import Step
 
 FOLDER = Path(__file__).parent / "outcomes"
-DIFFERENCES = Path(__file__).parents[2] / "docs/reference/differences.md"
+DIFFERENCES = Path(__file__).parents[2] / "docs/docker-swarm/differences.md"
 MINOR_DIFFERENCES = DIFFERENCES.with_name("minor-differences.md")
 
 OUTAGE_LIMITS = (20, 45, 120)

@@ -1,4 +1,4 @@
-"""The accepted differences from Docker. Each is a row of ``docs/reference/differences.md``."""
+"""The accepted differences from Docker. Each is a row of ``docs/docker-swarm/differences.md``."""
 
 from __future__ import annotations
 

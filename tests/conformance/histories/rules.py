@@ -1,4 +1,4 @@
-"""The accepted differences from Docker. Each is a row of ``docs/reference/differences.md``.
+"""The accepted differences from Docker. Each is a row of ``docs/docker-swarm/differences.md``.
 
 A rule is asked only about a result in which ``harms`` has found nothing worse, and only about
 differences that are not ``gains``.

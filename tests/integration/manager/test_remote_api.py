@@ -362,7 +362,7 @@ class TestWithTheOperatorsFiles:
             f"{new} -subj /CN=ci -CA ca.pem -CAkey ca.key -keyout key.pem -out cert.pem {options}"
         )
         tls_files.tlscacert.write_bytes((folder / "ca.pem").read_bytes())
-        manual = (Path(__file__).parents[3] / "docs/operations/tls-port.md").read_text()
+        manual = (Path(__file__).parents[3] / "docs/docker-swarm/tls-port.md").read_text()
         assert await succeeds(re.search("openssl verify .*", manual)[0]) is is_accepted
         context = ca.client(None)
         context.set_ciphers("DEFAULT:@SECLEVEL=0")

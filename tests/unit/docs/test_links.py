@@ -15,6 +15,7 @@ PRINTED_BY_RELEASES = {
     "docs/reference/compatibility.md": "docs/reference/compatibility.md",
     "docs/managers.md": "docs/operations/managers.md",
     "docs/compatibility.md": "docs/reference/compatibility.md",
+    "docs/operations/tls-port.md": "docs/docker-swarm/tls-port.md",
 }
 """Each path in a message of a released program, and the page that it must lead to."""
 
@@ -66,7 +67,7 @@ def test_paths_that_releases_print_lead_to_their_pages(printed, page):
     assert (ROOT / page).exists()
     if printed != page:
         (link,) = re.findall(r"]\(([^)]+)\)", prose(ROOT / printed))
-        assert Path(printed).parent / link == Path(page)
+        assert ((ROOT / printed).parent / link).resolve() == (ROOT / page).resolve()
 
 
 @pytest.mark.parametrize("index", [OPERATORS, CONTRIBUTORS], ids=str)
