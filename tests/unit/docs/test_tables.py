@@ -127,7 +127,7 @@ def test_placement_messages():
 def test_raised_sysctls():
     documented = {
         name.replace(".", "/"): int(value)
-        for names, value in rows("reference/daemon.md", "Changes to the host")
+        for names, value in rows("operations/daemon.md", "Changes to the host")
         if value.strip().isdigit()
         for name in quoted(names)
     }
