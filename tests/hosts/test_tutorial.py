@@ -25,7 +25,7 @@ STEPS = console_steps(PAGE)
 """Host, command and output. Where the page shows no output, the command only has to succeed."""
 
 COMPOSE_PLUGIN = "/usr/local/lib/docker/cli-plugins/docker-compose"
-REPEATABLE = ("docker node ls", "docker stack services", "curl", "swarm flows")
+REPEATABLE = ("swarm node ls", "swarm stack services", "curl", "swarm flows")
 USE_LAB_IMAGES = rf"""
 sed -Ei 's,image: (traefik|postgres),image: {ADDRESS}/public/\1,' stack.yml
 sed -i 's,^FROM ,FROM {ADDRESS}/public/,' web/Dockerfile
