@@ -16,7 +16,7 @@ import pytest
 from support.application.client import FAILURES
 from support.application.images import BROKEN
 from support.application.installation import site_on
-from support.docker.docker_clients import docker_lab
+from support.docker.docker_clients import docker_lab, without_switched_socket
 from support.harness.hangup import default_hangup_for_children
 from support.lab import releases
 from support.lab.doctor import TOPICS, Report
@@ -339,5 +339,5 @@ def test_the_readmes_command_restores_a_dump(site, tmp_path):
     shell("swarm service exec shop_db pg_dump -Ushop -Fc > FILE.dump")
     shell("swarm service exec shop_db psql -Ushop -c 'TRUNCATE orders'")
     assert site.client.lost()
-    shell(restore)
+    shell(without_switched_socket(site.lab, "m1", restore))
     assert not site.client.lost()

@@ -1,6 +1,6 @@
 """The scheduler tutorial and the recipes of the manual work as written.
 
-The tutorial downloads Python and Node.js packages.
+The examples run without the switched socket. The tutorial downloads Python and Node.js packages.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ CLOSE_PORT = """nft 'table inet fault { chain output {
 
 
 def run_on(hosts, host, script, folder="/"):
-    result = hosts.lab.run(host, "env", "-C", str(folder), "bash", "-ec", script, timeout=180)
+    shell = ("bash", "-ec", hosts.as_reader(host, script))
+    result = hosts.lab.run(host, "env", "-C", str(folder), *shell, timeout=180)
     assert result.returncode == 0, f"{script}: {result.stderr}"
     return result.stdout
 
@@ -97,7 +98,7 @@ def test_the_public_address_survives_a_closed_port_and_a_lost_node(hosts, tmp_pa
     discovery.require_programs()
     create = example("public-address-service")
     fetch = example("public-address-request")
-    run_on(hosts, "m1", create.replace("nginx", "--no-resolve-image busybox httpd -f -h /www"))
+    run_on(hosts, "m1", create.replace("nginx", "busybox -- httpd -f -h /www"))
 
     def keepalived(node):
         folder = tmp_path / node
@@ -156,6 +157,9 @@ def test_logs_are_rotated_and_old_tasks_are_removed(hosts, tmp_path):
     assert first["HostConfig"]["LogConfig"]["Config"] == json.loads(settings)["log-opts"]
 
     run_on(hosts, "m1", example("task-history-limit") + example("service-log-rotation"))
+    eventually(containers, lambda ids: len(ids) == 1 and not first["Id"].startswith(ids[0]))
+    state = ("service", "inspect", "--format={{.UpdateStatus.State}}", "web")
+    hosts.until("m1", state, "completed")
     (second,) = json.loads(engine.docker("inspect", *containers()))
     task = second["Config"]["Labels"]["com.docker.swarm.task.id"]
     eventually(lambda: engine.docker("logs", "--tail=1", second["Id"]), "end\n")
@@ -180,8 +184,7 @@ def test_the_nightly_job_removes_only_unused_images(hosts, tmp_path):
         engine.docker("volume", "create", "data")
 
     # The images of this test are not a week old.
-    create = create.replace("168h", "0s").replace("--detach", "--detach --no-resolve-image")
-    run_on(hosts, "m1", create + example("prune-now"))
+    run_on(hosts, "m1", create.replace("168h", "0s") + example("prune-now"))
     eventually(lambda: set(nodes_with(hosts, "prune", "Complete")), set(NODES))
     assert "Total reclaimed space" in hosts.docker("m1", "service", "logs", "prune")
     for engine in hosts.engines.values():

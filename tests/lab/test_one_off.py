@@ -68,6 +68,10 @@ class Site:
         assert result.returncode == status, result.stdout + result.stderr
         return result
 
+    def follow(self, recipe, **options):
+        """Run an example of the manual on the manager, without the switched socket."""
+        return self.shell(self.hosts.as_reader("m1", recipe), **options)
+
     def run(self, *words):
         return self.lab.run("m1", "swarm", "service", "run", *words)
 
@@ -236,12 +240,40 @@ def test_a_volume_moves_as_the_manual_describes(site):
     site.shell(f"swarm service exec shop_db sh -c 'echo moved >{DATA}/mark'")
     recipe = example("move-volume").replace("w1", "OLD").replace("w2", new).replace("OLD", old)
     unstopped = shlex.quote(recipe.replace("swarm service scale shop_db=0", ""))
-    assert "still in use" in site.shell(f"! bash -c {unstopped}").stderr
-    moved = site.shell(recipe.replace("--entrypoint tar", "--entrypoint 'busybox tar'"))
+    assert "still in use" in site.follow(f"! bash -c {unstopped}").stderr
+    moved = site.follow(recipe.replace("--entrypoint tar", "--entrypoint 'busybox tar'"))
     assert "is running" not in moved.stderr
     assert "keep" in site.shell("swarm deploy", directory=site.project).stdout
     assert site.node_of("shop_db") == new
     assert site.shell(f"swarm service exec shop_db cat {DATA}/mark").stdout == "moved\n"
+
+
+@pytest.mark.release
+def test_a_volume_is_backed_up_and_restored_as_the_manual_describes(site):
+    def in_volume(script):
+        return site.shell(f"swarm service exec shop_db sh -c 'cd {DATA}; {script}'").stdout
+
+    def follow(recipe, status=0):
+        links = "busybox --install -s /bin"  # the lab's image has none for tar, gzip and find
+        recipe = recipe.replace("tar db", f"sh db -c '{links}; tar \"$@\"' sh")
+        recipe = recipe.replace('"find ', f'"{links}; find ')
+        site.follow(recipe, directory=site.project, status=status)
+
+    archive = site.project / "data.tar.gz"
+    in_volume("echo saved >.rows; busybox chown 70:71 .rows")
+    follow(example("back-up-volume"))
+    complete = archive.read_bytes()
+    in_volume("echo lost >.rows; echo >.later")
+
+    archive.write_bytes(complete[:-1])
+    follow(example("restore-volume"), status=1)
+    assert in_volume("cat .rows") == "lost\n"
+
+    archive.write_bytes(complete)
+    follow(example("restore-volume"))
+    assert in_volume("cat .rows; busybox stat -c %u:%g .rows") == "saved\n70:71\n"
+    assert ".later" not in in_volume("ls -A")
+    archive.unlink()
 
 
 @pytest.mark.release
@@ -262,7 +294,7 @@ def test_a_replica_returns_to_its_data_as_the_manual_describes(site):
     )
     eventually(files, ["m1"])
     site.shell("swarm service update stray --constraint-rm node.hostname==m1")
-    site.shell(example("return-to-data").replace("shop_db", "stray"))
+    site.follow(example("return-to-data").replace("shop_db", "stray"))
     eventually(files, ["rows", "w1"])
     site.shell("swarm service rm stray")
 

@@ -7,6 +7,7 @@ import shlex
 import subprocess
 
 import pytest
+from support.docker.docker_clients import without_switched_socket
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.lab.nodes import await_status
@@ -84,7 +85,7 @@ def test_the_page_about_wireguard(tmp_path):
         cluster = Cluster(lab)
 
         def run(host, script):
-            result = lab.run(host, "sh", "-ec", script)
+            result = lab.run(host, "sh", "-ec", without_switched_socket(lab, host, script))
             assert result.returncode == 0, result.stdout + result.stderr
             return result.stdout
 

@@ -13,6 +13,11 @@ from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE, DockerEngine, destroy_engines, start_engines
 
 
+def without_switched_socket(lab: Lab, host: str, script: str) -> str:
+    """Return a script in which ``docker`` talks to the engine alone, as after the README."""
+    return f"export DOCKER_HOST=unix://{lab.state.engine_socket(host)}\n{script}"
+
+
 @dataclass(frozen=True, slots=True)
 class DockerLab:
     """Hosts with our daemon and a stock engine. ``docker`` on them uses our socket."""
@@ -31,6 +36,10 @@ class DockerLab:
         result = self.lab.run(host, "docker", *words)
         assert result.returncode != 0, result.stdout
         return result.stderr.strip()
+
+    def as_reader(self, host: str, script: str) -> str:
+        """Return a script that runs :func:`without_switched_socket`."""
+        return without_switched_socket(self.lab, host, script)
 
     def form(self, manager: str, *workers: str) -> None:
         """Create a swarm as Docker's documentation does."""

@@ -1,4 +1,7 @@
-"""The real command line accepts every ``swarm`` command in the manual. None of them is run."""
+"""The real command line accepts every ``swarm`` command in the manual. None of them is run.
+
+No example needs the switched socket, unless its page is about Docker's own clients.
+"""
 
 import re
 import shlex
@@ -12,12 +15,21 @@ from swarmctl.cli.services.spec import new_spec
 from swarmctl.cli.tree import swarm
 
 PAGES = [page for page in manual.PAGES if page.name != "CHANGELOG.md"]
-ABOUT_EARLIER_RELEASES = {"compatibility.md", "upgrade.md"}
+ABOUT_EARLIER_RELEASES = {"compatibility.md", "older-releases.md", "upgrade.md"}
+ABOUT_DOCKERS_CLIENTS = (
+    "docs/docker-swarm",
+    "docs/operations/access.md",
+    "docs/operations/tools.md",
+)
 PROGRAMS = {"python3", "sh", "sleep", "true"}
 """What examples may run without an image. A list, because this host may have nginx too."""
 
 _PLACEHOLDER = re.compile(r"\b[A-Z]+\b|\.\.\.|\$")
 _BEFORE_COMMAND = re.compile(r"((sudo|do|then|until|if|time|\w+=\S*) )*(ssh .* )?")
+_NEEDS_SWITCHED_SOCKET = re.compile(
+    r"(?<![\w/.-])docker +(?:(?:service|stack|node|secret|config|swarm)\b"
+    r"|network create .*(?:(?:-d|--driver)[ =]overlay|--scope[ =]swarm))"
+)
 
 
 def in_shell(line):
@@ -153,3 +165,37 @@ def test_the_commands_of_the_manual():
 def test_mistakes_are_found(page, problem):
     (found,) = problems(page)
     assert problem in found.partition(": ")[2]
+
+
+def needing_the_switched_socket(page):
+    """Return the commands in a page's code blocks that Docker's own socket would refuse."""
+    scripts = [block.text.replace("\\\n", " ") for block in manual.blocks(page)]
+    return [command for text in scripts for command in _NEEDS_SWITCHED_SOCKET.findall(text)]
+
+
+def test_examples_work_without_the_switched_socket():
+    allowed = [manual.ROOT / path for path in ABOUT_DOCKERS_CLIENTS]
+    assert all(path.exists() for path in allowed)
+    found = [
+        f"{page.relative_to(manual.ROOT)}: {command}"
+        for page in PAGES
+        if not any(map(page.is_relative_to, allowed))
+        for command in needing_the_switched_socket(page.read_text())
+    ]
+    assert not found, "\n".join(["write 'swarm' instead of 'docker':", *found])
+
+
+@pytest.mark.parametrize(
+    ("line", "is_found"),
+    [
+        ("m1$ docker node ls", True),
+        ("echo x | sudo docker secret create key -", True),
+        ("for s in $(docker stack services -q shop); do :; done", True),
+        ("docker network create --attachable \\\n  -d overlay blue", True),
+        ("docker network create --config-only lan", False),
+        ("docker exec overswarm swarm init", False),
+        ("docker compose config", False),
+    ],
+)
+def test_commands_for_the_switched_socket_are_found(line, is_found):
+    assert bool(needing_the_switched_socket(f"```sh\n{line}\n```")) == is_found
