@@ -44,6 +44,7 @@ LAST = (
 """These start gRPC's threads in pytest, which the other tests fork."""
 RELEASES = {
     "previous_release": releases.LAST,
+    "release_0_11": releases.V0_11,
     "release_without_encrypted_cache": releases.V0_7,
     "release_without_esp_in_udp": releases.V0_3,
 }
@@ -306,6 +307,12 @@ def network() -> Any:
 def previous_release(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
     """The latest release, which was prepared outside the guest."""
     return _unpack(releases.LAST, tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture
+def release_0_11(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
+    """Release 0.11.0, through which encrypted networks go back to a release before 0.8.0."""
+    return _unpack(releases.V0_11, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture

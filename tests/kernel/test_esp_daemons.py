@@ -265,7 +265,7 @@ def reboot(lab, host):
 
 @pytest.mark.release
 def test_a_cluster_with_an_engine_upgrades_and_goes_back(
-    lab, release_without_esp_in_udp, previous_release, tmp_path
+    lab, release_without_esp_in_udp, release_0_11, previous_release, tmp_path
 ):
     require_engine()
     prepare_kernel()
@@ -293,7 +293,7 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(
         exhaust_dockers_format(site)
         show("going back")
         restore(site, "w1", previous_release)
-        go_back(site, "w1", release_without_esp_in_udp)
+        go_back(site, "w1", release_without_esp_in_udp, through=release_0_11)
         site.await_format(*PAIR, in_udp=False)
         site.await_connection()
         site.transfer()
@@ -322,7 +322,7 @@ def test_the_last_release_is_upgraded_without_loss_and_restored(lab, previous_re
 
 @pytest.mark.release
 def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
-    lab, release_without_encrypted_cache, previous_release
+    lab, release_without_encrypted_cache, release_0_11, previous_release
 ):
     """Each combination of releases negotiates new keys, also after a downgrade.
 
@@ -353,7 +353,7 @@ def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
         assert site.is_cached(talk, "w1")
         restore(site, "w1", previous_release)
         with site.without_loss(), chatting(talk):
-            go_back(site, "w1", release_without_encrypted_cache)
+            go_back(site, "w1", release_without_encrypted_cache, through=release_0_11)
             lab.await_ready("m1", 2)
             site.rotate_keys()
             use_connection()
@@ -374,8 +374,9 @@ def restore(site, host, release):
     assert site.ipsec_netns(host) == site.lab.state.netns(host)
 
 
-def go_back(site, host, release):
-    """Downgrade from 0.12.0 to a release before 0.8.0."""
+def go_back(site, host, release, *, through):
+    """Downgrade from 0.12.0 to a release before 0.8.0 in two steps, as the changelog prescribes."""
+    releases.downgrade(site.lab, host, through)
     eventually(lambda: "set secured" in site.sh(host, "nft list sets"), False, seconds=SECONDS)
     releases.downgrade(site.lab, host, release)
 
