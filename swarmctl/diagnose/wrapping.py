@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import sys
@@ -23,10 +22,8 @@ _CLOSING_QUOTE: Final = re.compile(r"(?<=[^ (])'(?='*[.,:;)]*$)")
 
 
 def line_width() -> int | None:
-    """Return the width of the output, or None if it is redirected and COLUMNS is not set."""
-    if sys.stdout.isatty() or os.environ.get("COLUMNS", "").isdecimal():
-        return shutil.get_terminal_size().columns
-    return None
+    """Return the width of the output, or None if it is redirected: scripts search whole lines."""
+    return shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
 
 def wrap(text: str, indent: int, width: int | None) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import click
 import pytest
 
 from swarmctl.diagnose.check import NO_ACCESS, failed, note, passed, unknown, warning
@@ -14,9 +15,7 @@ FINE = passed("clock", "fine")
 
 
 @pytest.fixture
-def printed(capsys, monkeypatch):
-    monkeypatch.delenv("COLUMNS", raising=False)
-
+def printed(capsys):
     def lines(*checks, **options):
         print_report(checks, **options)
         return capsys.readouterr().out.splitlines()
@@ -67,11 +66,12 @@ def test_a_summary_without_failures_claims_only_what_was_tested(printed, check, 
     assert printed(check, FINE)[-1] == f"Summary: {summary}"
 
 
-def test_redirected_output_is_wrapped_only_on_request(printed, monkeypatch) -> None:
+def test_output_is_wrapped_only_on_a_terminal(printed, monkeypatch) -> None:
     check = failed("tasks", "word " * 40 + "end", "cure " * 40 + "end")
-    assert printed(check)[0].endswith("end")
     monkeypatch.setenv("COLUMNS", "60")
-    lines = printed(check)
+    assert printed(check)[0].endswith("end")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    lines = list(map(click.unstyle, printed(check)))
     assert max(map(len, lines)) in range(56, 61)
     assert lines[1].startswith(" " * 9 + "word")
     assert lines[-1].startswith(" " * 14 + "cure")
