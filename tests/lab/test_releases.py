@@ -82,6 +82,7 @@ def test_a_project_returns_to_its_last_good_release(sh, tmp_path):
 
     (tmp_path / ".env").write_text("KEY=second\nOWN=own\nRELEASE=0\n")
     sh("RELEASE=2 swarm deploy --profile new --prune")
+    eventually(lambda: len(serving().split()), 1, seconds=60)  # The old task may still drain.
     task = serving()
     for release in 3, 4:
         failure = sh(f"RELEASE={release} START=false swarm deploy --profile new", status=1)
