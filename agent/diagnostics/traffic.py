@@ -16,7 +16,6 @@ from typing import Final
 
 from agent.diagnostics.unused_addresses import active_neighbours, last_mistake, unanswered
 from agent.dns.resolvconf import copied_name_servers
-from agent.engines.docker import Docker
 from agent.engines.host import HostEngine
 from agent.flows import FlowRecorder
 from agent.networks import Attachment, LocalNetwork, Networks
@@ -182,7 +181,7 @@ async def _with_name_servers(engine: HostEngine, failures: ContainerFailures) ->
         async with asyncio.timeout(ENGINE_SECONDS):
             container = await engine.call("GET", f"/containers/{failures.container_id}/json")
             servers = container["HostConfig"]["Dns"]
-            if not servers and isinstance(engine.last, Docker):
+            if not servers and engine.last is not None:
                 servers = await engine.last.name_servers()
             servers = servers or await on_disk(copied_name_servers)
         return replace(failures, outage=replace(outage, servers=tuple(servers)))

@@ -127,6 +127,10 @@ class Adapter(ABC):
     async def is_in_swarm_mode(self) -> bool:
         return False
 
+    async def name_servers(self) -> tuple[str, ...]:
+        """Return the name servers that the engine is set to use instead of the host's."""
+        return ()
+
     async def id_maps(self) -> tuple[IdMap, IdMap]:
         """Return the mappings from container UIDs and GIDs to host IDs."""
         return IdMap(), IdMap()

@@ -299,7 +299,6 @@ class Docker(Adapter):
         return self._data_root or DATA_ROOT
 
     async def name_servers(self) -> tuple[str, ...]:
-        """Return the name servers that dockerd is set to use instead of the host's."""
         try:
             return await self._read_process(process.name_servers)
         except SwarmError as error:
