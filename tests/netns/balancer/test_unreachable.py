@@ -93,7 +93,7 @@ def test_probes_do_not_count_while_the_liveness_table_is_damaged(nodes, dial):
         return eventually(counts, lambda now: now[0] >= start + count)[1]
 
     start_probing(nodes.one, nodes.net.id)
-    for damage in ("flush ruleset", f"flush chain inet {LIVENESS_TABLE} answer"):
+    for damage in ("flush ruleset", f"flush chain inet {LIVENESS_TABLE} input"):
         probe(2)
         nodes.one.sh(f"nft {damage}")
         assert probe(2 * UNREACHABLE_AFTER) == 0
