@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from kernel.test_encryption import SLOW, EncryptedNodes
+from support.manual import example
 from support.namespaces import packets, wire
 from support.waiting import eventually
 
@@ -88,7 +89,6 @@ def test_packets_pass_through_the_hosts_tunnel(world, network):
     [
         ("transport", True, False),
         ("tunnel", False, False),
-        ("transport", False, False),
         ("tunnel", True, True),
     ],
 )
@@ -116,6 +116,26 @@ def check_host_ipsec(world, network, mode, *, in_udp, v6):
     for node in (one, two):
         node.sh("ip xfrm policy deleteall priority 300000; ip xfrm state deleteall reqid 7")
     assert site.a.call(packets.ping_until, "10.0.1.3", 6 * SLOW)
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("ordinary_path")
+def test_dockers_format_needs_an_exception_from_the_hosts_transport_mode(world, network):
+    """The receiving host looks for the inner association among its own, before any hook."""
+    site = connected(world, network, in_udp=False)
+    one, two = site.one, site.two
+    site.capture()
+    add_host_ipsec(site, "transport", 300_000)
+    check = finding(one, two)
+    assert check.status == "failed"
+    assert "transport mode" in check.fix
+    for node, peer in ((one, two), (two, one)):
+        node.sh(f"SELF={node.vtep} PEER={peer.vtep}\n{example('exempt-esp')}")
+    assert finding(one, two).status == finding(two, one).status == "ok"
+    site.b.call(packets.serve, "10.0.1.3")
+    assert site.a.call(packets.fetch, "10.0.1.3", 50_000, timeout=30)[1] == 50_000
+    frames = site.switch.call(packets.finish, "capture")
+    assert not [kind for kind in wire.kinds(frames) if kind.startswith("vxlan")]
 
 
 @pytest.mark.release
