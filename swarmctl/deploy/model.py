@@ -251,7 +251,8 @@ class StackService:
         key: its name in the Compose file.
         spec: its spec, which refers to networks, secrets and configs by name only.
         dependencies: its ``depends_on`` entries, by the names of the services in the swarm.
-        notes: decisions of the translation that the plan shows.
+        notes: decisions of the translation that the plan shows if the service changes.
+        not_restored: what a rollback leaves as it is, which the plan always shows.
         data_nodes: the IDs of the nodes that already have data for it.
         new_home: the ID of the node that has its volumes, if its recorded home is another.
         replaces: the leftover services that ``--prune`` must remove before it is submitted.
@@ -264,6 +265,7 @@ class StackService:
     spec: ServiceSpec = field(repr=False)
     dependencies: dict[str, Json]
     notes: list[str] = field(default_factory=list)
+    not_restored: list[str] = field(default_factory=list)
     data_nodes: set[str] = field(default_factory=set)
     new_home: str = ""
     replaces: set[str] = field(default_factory=set)

@@ -127,10 +127,10 @@ def _has_virtual_address(service: StackService) -> bool:
 
 
 def _details(step: Step) -> list[str]:
-    if step.action is Action.KEEP:
-        return []
     service = step.service
-    details = [step.reason, *describe_ports(service.spec), *service.notes]
+    if step.action is Action.KEEP:
+        return service.not_restored
+    details = [step.reason, *describe_ports(service.spec), *service.not_restored, *service.notes]
     if earlier := {*service.dependencies, *service.waits_for}:
         details.append(f"after {listed(earlier)}")
     return details

@@ -38,7 +38,7 @@ def keep_with_data(service: StackService, cluster: ClusterState, report: Report)
             report.warn(f"it no longer writes to {source}, which stays with its data")
     if nodes - cluster.allowed_nodes(spec):
         _take_constraints(spec, deployed.spec if deployed else ServiceSpec())
-        service.notes.append(f"stays with its data on {cluster.hostnames(nodes)}")
+        service.not_restored.append(f"stays with its data on {cluster.hostnames(nodes)}")
     if (node_id := pinned_node(spec)) and node_id not in cluster.nodes:
         report.refuse(
             f"it was pinned to node {node_id}, which has left the swarm: deploy that version from"
@@ -103,7 +103,7 @@ def keep_secrets(service: StackService, cluster: ClusterState, releases: Sequenc
                 f"gets the previous contents of {undone}: the new ones have never worked"
             )
             return
-    service.notes.append(f"keeps the current contents of {kept}")
+    service.not_restored.append(f"keeps the current contents of {kept}")
 
 
 def _own_secrets(spec: ServiceSpec) -> list[SecretReference]:

@@ -232,6 +232,12 @@ def test_configs_return_but_secrets_do_not(history, with_files, outcome):
     assert "keeps the current contents of the secret key" in history.plan()
 
 
+def test_the_plan_names_a_kept_secret_although_nothing_else_changes(history, with_files):
+    with_files(1, "old")
+    with_files(1, "new")
+    assert "keep service shop_web keeps the current contents of the secret key" in history.plan()
+
+
 def test_a_secret_that_alone_has_broken_a_release_is_undone(history, with_files):
     files = with_files(1, "old")
     with_files(1, "mistyped", FAILED)
@@ -270,7 +276,7 @@ def test_a_service_stays_with_data_that_has_moved(history):
     history.change(homes={}, tasks=[])
     history.deploy(DB.format(volumes="data:/data", constraint="node.hostname==m2"), node="m2")
     assert history.cluster.allowed_nodes(history.restore().services["shop_db"].spec) == {"m2"}
-    assert "stays with its data on m2" in " ".join(history.restore().services["shop_db"].notes)
+    assert "stays with its data on m2" in history.plan()
 
 
 def test_a_service_keeps_its_home_although_the_release_had_no_volume(history):
