@@ -13,7 +13,6 @@ from typing import Final
 
 from agent.dataplane.drivers import nftrace
 from agent.dataplane.names import WATCH_TABLE
-from agent.nft.table import delete_commands
 from swarm.errors import HostError
 from swarm.linux.nftables import Nftables, NftablesError
 from swarm.linux.userns import set_buffer
@@ -97,5 +96,6 @@ def remove_leftovers(nft: Nftables) -> None:
 
 
 def _delete(nft: Nftables, name: str) -> None:
-    with contextlib.suppress(HostError):  # It has another owner, or the library has failed.
-        nft.run("\n".join(delete_commands(f"inet {name}")))
+    # It is not added first, because the kernel refuses that for a table with an owner.
+    with contextlib.suppress(HostError):  # It is missing, or has another owner.
+        nft.run(f"delete table inet {name}")

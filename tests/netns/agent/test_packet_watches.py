@@ -83,6 +83,19 @@ async def test_only_the_watch_keeps_a_datagram_from_its_server(box, address):
         assert await asyncio.get_running_loop().sock_recv(server, 99)
 
 
+async def test_a_watch_removes_its_table_before_its_socket_closes(box, monkeypatch):
+    """The socket closes in the background, and the next watch may need the table's name at once."""
+    unclosed = []
+    following = watches.Watches()
+    await start(following, box)
+    with monkeypatch.context() as patch:
+        patch.setattr(Nftables, "close", lambda nft: unclosed.append(nft))  # noqa: PLW0108
+        await following.stop(RUN)
+    assert run(box, "nft list tables") == ""
+    for nft in unclosed:
+        nft.close()
+
+
 async def test_a_sighting_names_the_rule_that_rejects_a_packet(box):
     chain = "chain c { type filter hook input priority 0; tcp dport 80 reject with tcp reset; }"
     run(box, f"nft 'table inet mine {{ {chain}; }}'")
