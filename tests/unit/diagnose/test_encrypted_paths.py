@@ -26,6 +26,7 @@ def test_working_paths_are_counted_by_format():
     [
         (LOST, "failed", "not only VXLAN"),
         (replace(LOST, encryption="esp"), "failed", "allow IP protocol 50 from a to b"),
+        (replace(LOST, encryption="esp"), "failed", "own IPsec in transport mode"),
         (replace(LOST, drops=("rule 7",)), "failed", "on a, rule 7 drops it"),
         (replace(LOST, encrypted_loss="large"), "failed", "full-size ones get lost"),
         (replace(LOST, encryption="pending"), "failed", "UDP 7946"),
