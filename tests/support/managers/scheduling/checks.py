@@ -252,6 +252,7 @@ class Checker:
             record = self._slots[slot] = earlier or record
         if old is None or not old.node_id:
             self._created(service, record, new, is_new=old is None)
+            record = self._slots[slot]  # A resumed update begins a new record.
         is_assigned = new.status.state >= TaskState.ASSIGNED
         was_assigned = old is not None and old.status.state >= TaskState.ASSIGNED
         if is_assigned and not was_assigned:
