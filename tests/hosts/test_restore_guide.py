@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from hosts.test_tutorial import COMPOSE_PLUGIN, USE_LAB_IMAGES
+from hosts.test_example import COMPOSE_PLUGIN, USE_LAB_IMAGES
 from support.application import images
 from support.application.registry import ADDRESS, Registry
 from support.hosts.systemd_hosts import boot, booted_hosts, shut_down

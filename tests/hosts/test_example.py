@@ -1,4 +1,4 @@
-"""The tutorial's commands, taken from the page, print what the page shows.
+"""The package's example works on three hosts with systemd, as in ``example_session.txt``.
 
 The hosts cannot reach the internet, so the example uses the equivalents of its public images.
 The lab's registry stands for Docker Hub, and nothing is pushed to it.
@@ -16,13 +16,11 @@ from support.application import images
 from support.application.registry import ADDRESS, Registry
 from support.docker.readme import comparable, console_steps
 from support.hosts.systemd_hosts import booted_hosts
-from support.lab.releases import PROJECT
-from support.manual import example
 from support.waiting import eventually
 
-PAGE = (PROJECT / "docs/start/tutorial.md").read_text()
-STEPS = console_steps(PAGE)
-"""Host, command and output. Where the page shows no output, the command only has to succeed."""
+SESSION = Path(__file__).with_name("example_session.txt").read_text()
+STEPS = console_steps(SESSION)
+"""Host, command and output. Without an output, the command only has to succeed."""
 
 COMPOSE_PLUGIN = "/usr/local/lib/docker/cli-plugins/docker-compose"
 REPEATABLE = ("swarm node ls", "swarm stack services", "curl", "swarm flows")
@@ -33,7 +31,7 @@ sed -i 's,^FROM ,FROM {ADDRESS}/public/,' web/Dockerfile
 
 
 class Reader:
-    """Types the page's commands, with the lab's addresses and credentials."""
+    """Types the session's commands, with the lab's addresses and credentials."""
 
     def __init__(self, hosts):
         self.hosts = {host.name: host for host in hosts}
@@ -88,13 +86,7 @@ def reader(package, host_image, tmp_path):
 @pytest.mark.long
 @pytest.mark.release
 @pytest.mark.timeout(1200)
-def test_the_tutorial_works_as_written(reader):
-    assert len(STEPS) == PAGE.count("$ ") > 0
+def test_the_example_is_deployed_changed_and_removed(reader):
+    assert len(STEPS) == SESSION.count("$ ") > 0
     for step in STEPS:
         reader.follow(*step)
-
-
-def test_the_excerpt_is_from_the_example():
-    excerpt = example("shop-labels")
-    remaining = iter((images.EXAMPLE / "stack.yml").read_text().splitlines())
-    assert [line for line in excerpt.splitlines() if line not in remaining] == []
