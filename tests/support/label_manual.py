@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from swarm.settings.labels import LABELS, SETTINGS, Place
+from swarm.settings.labels import SETTINGS, Place
 from swarm.settings.policy import OUTBOUND
 
 PAGE = Path(__file__).parents[2] / "docs/reference/labels.md"
@@ -32,11 +32,7 @@ def page():
             cells = (f"`{label.key}{label.suffix}`", label.values, meaning, label.change.value)
             lines.append(f"| {' | '.join(cells)} |")
         lines.append("")
-    lines += ["## Set by Overswarm", "", "| Key | Where | Meaning |", "|---|---|---|"]
-    for label in (label for label in LABELS if label not in SETTINGS):
-        places = ", ".join(place.noun for place in label.places)
-        lines.append(f"| `{label.key}` | {places} | {label.meaning} |")
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines)
 
 
 if __name__ == "__main__":

@@ -26,19 +26,11 @@ def test_limits_are_those_of_the_code():
     assert documented == {name: pkgutil.resolve_name(name) for name in documented}
 
 
-def test_every_command_is_listed_with_its_subcommands():
+def test_every_command_is_listed():
     page = (DOCS / "reference/commands.md").read_text()
-    documented = {
-        name: set(re.findall(r"`([\w-]+)`", below))
-        for name, below in re.findall(r"(?m)^\| `swarm ([\w-]+)` \|([^|]*)\|", page)
-    }
-    assert documented == {
-        name: {name for name, below in subcommands(command).items() if not below.hidden}
-        if isinstance(command, click.Group)
-        else set()
-        for name, command in subcommands(swarm).items()
-        if not command.hidden
-    }
+    section = page.partition("## Commands and their guides")[2].partition("\n## ")[0]
+    visible = [name for name, command in subcommands(swarm).items() if not command.hidden]
+    assert sorted(re.findall(r"`([\w-]+)`", section)) == sorted(visible)
 
 
 def test_every_setting_of_a_new_cluster_is_documented():

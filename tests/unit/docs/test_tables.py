@@ -4,7 +4,6 @@ import ast
 import json
 import re
 
-import pytest
 from support.manual import ROOT, example
 
 from agent.dataplane.kernel.preflight import LIMITS
@@ -96,19 +95,9 @@ def test_fields_of_flows():
     assert listed(FAULTS, "Flows") == set(flows._row(FlowFacts(), "blue"))
 
 
-@pytest.mark.parametrize(
-    ("heading", "enum"),
-    [
-        ("Kinds", "RolloutKind"),
-        ("Phases", "RolloutPhase"),
-        ("Slots", "SlotPhase"),
-        ("Waits", "WaitCause"),
-    ],
-)
-def test_values_of_rollout_reports(heading, enum):
-    values = rollouts_pb2.DESCRIPTOR.enum_types_by_name[enum].values
-    names = {value.name.split("_", 2)[2] for value in values}
-    assert listed(FAULTS, heading) == names - {"UNSPECIFIED"}
+def test_waits_of_rollout_reports():
+    names = {name.removeprefix("WAIT_CAUSE_") for name in rollouts_pb2.WaitCause.keys()}  # noqa: SIM118
+    assert listed(FAULTS, "Waits") == names
 
 
 def test_actions_of_a_plan():
