@@ -139,7 +139,11 @@ def own_ports() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[Cluster]:
-    """A shared cluster of real daemons: manager m1, workers w1 and w2, and non-member w3."""
+    """A shared cluster of real daemons: manager m1, workers w1 and w2, and non-member w3.
+
+    A test removes what it has created. One that leaves a daemon stopped, or a setting of a host or
+    the swarm changed, needs a ``clean_lab`` of its own.
+    """
     with clean_lab("main") as lab:
         lab.build(["m1", "w1", "w2", "w3"])
         lab.form(["m1", "w1", "w2"])

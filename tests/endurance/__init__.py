@@ -16,4 +16,7 @@ finds a problem in it:
 
 An operation, a fault or a check is one function and one entry in the table at the end of its
 module. The ``journal`` records the steps.
+
+A problem counts only if it lasts for minutes, so the test does not judge speed. The seed does not
+fix the timing, so a failure may need several runs to recur.
 """

@@ -1,4 +1,7 @@
-"""The same daemons enter and leave many swarms, and each time behave as on a new host."""
+"""The same daemons enter and leave many swarms, and each time behave as on a new host.
+
+Each step must work at the first attempt.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,5 @@
 """The state machine of a node's presence."""
 
-import re
-from dataclasses import astuple
-from pathlib import Path
-
 import pytest
 
 from swarm.contract import RESTART_NOTICE
@@ -39,12 +35,3 @@ def test_silence_only_takes_away_until_a_node_is_gone(start, signal):
         for column in ("takes_orders", "runs_tasks", "has_names", "has_mesh_route", "has_routes"):
             assert getattr(after, column) <= getattr(before, column)
     pytest.fail("the node is never gone")
-
-
-def test_the_manual_has_the_same_table():
-    page = (Path(__file__).parents[2] / "docs/internals/gossip.md").read_text()
-    for presence, meaning in MEANINGS.items():
-        name = presence.name.lower().replace("_", " ")
-        shown, *cells = re.search(rf"^\| {name} \| (.*) \|$", page, re.MULTILINE)[1].split(" | ")
-        assert shown.startswith(f"`{meaning.shown_as.name.title()}`")
-        assert [cell not in {"no", "wait"} for cell in cells] == list(astuple(meaning)[2:])

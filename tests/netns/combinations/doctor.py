@@ -1,4 +1,8 @@
-"""Compares the doctor's tests of services with what real clients find."""
+"""Compares the doctor's tests of services with what real clients find.
+
+In a working cluster, those tests must raise no alarm, reach no server and add no flow. After a
+breakage, the doctor must name each service that real clients cannot reach.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Draws projects whose services need each other when they start. ``peer.sh`` is their program."""
+"""Draws projects whose services need each other when they start. ``peer.sh`` is their program.
+
+No project has a job that its own dependencies need, because a job waits for them.
+"""
 
 from __future__ import annotations
 
