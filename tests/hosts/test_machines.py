@@ -46,6 +46,12 @@ with socket.create_connection((address, 7), timeout=60) as connection:
         connection.sendall(message)
         assert replies.read(len(message)) == message
 """
+SEND_TO_LOOPBACK = """
+import socket, sys
+sender = socket.socket(type=socket.SOCK_DGRAM)
+for _ in range(int(sys.argv[1])):
+    sender.sendto(b"", ("127.0.0.1", 9))
+"""
 MEMORY_HOG = """
 BEGIN {
     mebibyte = "x"
@@ -195,8 +201,8 @@ def test_an_encrypted_network_works_behind_ufw(machines):
     assert_only_the_plain_network_is_readable(*machines)
 
 
-@pytest.mark.parametrize(("network", "is_fast"), [("plain", True), ("private", False)])
-def test_the_fast_path_bypasses_the_hosts_ip_stacks_unless_encrypted(machines, network, is_fast):
+@pytest.mark.parametrize("network", ["plain", "private"])
+def test_the_fast_path_bypasses_the_hosts_ip_stacks(machines, network):
     manager, worker = machines
     messages = 2000
     script = echo_script(manager, worker, network, "hello", messages)
@@ -204,7 +210,9 @@ def test_the_fast_path_bypasses_the_hosts_ip_stacks_unless_encrypted(machines, n
     manager.run(script)
     for machine in machines:
         received = ip_packets_received(machine) - before[machine]
-        assert (received < messages) == is_fast, f"{machine.name} received {received} packets"
+        assert received < messages, f"{machine.name} received {received} packets"
+        machine.run(f"python3 -c {shlex.quote(SEND_TO_LOOPBACK)} {messages}")
+        assert ip_packets_received(machine) - before[machine] >= received + messages, "control"
 
 
 def test_swarm_run_on_arm64_permits_no_more_than_docker_run(machines):
