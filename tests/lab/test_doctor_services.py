@@ -569,6 +569,26 @@ def test_a_dead_name_server_behind_dockers_own(site):
         engine.docker("rm", "-f", "both", "sealed")
 
 
+@release
+def test_a_dead_name_server_from_dockers_configuration():
+    with docker_lab("dnsconf", "w1") as hosts:
+        engine = hosts.engines["w1"]
+        engine.stop()
+        engine.start("--dns=192.0.2.54")
+        hosts.form("w1")
+        site = Site(hosts)
+        hosts.docker("w1", "network", "create", "-d", "overlay", "--attachable", "blue")
+        engine.docker("network", "create", "local")
+        engine.docker("run", "-d", "--name=both", "--network=blue", "busybox", "sleep", "900")
+        engine.docker("network", "connect", "local", "both")
+        for _ in range(2):
+            attempt(site, "both", "nslookup", "www.example.test")
+        assert_lines(
+            eventually(lambda: traffic(site, host="w1"), bool),
+            "*name-server: both on w1 could not resolve outside names: *name server 192.0.2.54 *",
+        )
+
+
 def test_an_unknown_service_is_refused(site):
     result = site.cluster.attempt("m1", "doctor", "nothing")
     assert result.returncode == 1
