@@ -37,14 +37,19 @@ def test_manager_killed_and_back(mixed: Mixed, network: str) -> None:
 @pytest.mark.release
 def test_manager_frozen_for_longer_than_the_heartbeats(mixed: Mixed, network: str) -> None:
     """After a manager is suspended and resumed, engines work with it again without a restart."""
+    # An engine sends heartbeats only once it has a session, which an attachment proves.
     mixed.idle("d1", "sleeper", network)
+    mixed.idle("d2", "dozer", network)
     logs = {engine.log: len(engine.log.read_text()) for engine in mixed.engines.values()}
     mixed.cluster.lab.pause("m1")
     try:
         wait_until(
             lambda: all("heartbeat to manager" in log.read_text()[at:] for log, at in logs.items()),
             seconds=40,
-            what="the engines do not notice that nobody answers",
+            what=lambda: (
+                "the engines do not notice that nobody answers:\n"
+                + "\n".join(f"{log}: {log.read_text()[at:]}" for log, at in logs.items())
+            ),
         )
     finally:
         mixed.cluster.lab.resume("m1")
