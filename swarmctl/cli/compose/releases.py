@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
@@ -43,8 +44,7 @@ def releases(ctx: click.Context, /, project_name: str, form: str, quiet: bool) -
     project = selected_project(ctx, project_name)
     with connect(ctx.obj) as client:
         history = list_releases(client, project)
-    rows = [_row(release, is_current=release is history[-1]) for release in reversed(history)]
-    print_list(rows, _COLUMNS, form=form, quiet="Number" if quiet else "")
+    print_list(rows_of(history), _COLUMNS, form=form, quiet="Number" if quiet else "")
 
 
 @click.command()
@@ -97,6 +97,19 @@ def rollback(
                 click.echo(f"{project} is rolled back to release {target.number}.")
     except BrokenPipeError as error:  # other commands exit with status 0 in this case
         raise HostError("the output was closed during the rollback: roll back again") from error
+
+
+def rows_of(history: Sequence[Release]) -> list[Row]:
+    """Return a row for each release, the newest first.
+
+    None is current unless the newest is good: the services may then run any mix of releases.
+    """
+    from swarm.reports.releases import is_good
+
+    return [
+        _row(release, is_current=release is history[-1] and is_good(release))
+        for release in reversed(history)
+    ]
 
 
 def _row(release: Release, *, is_current: bool) -> Row:
