@@ -100,7 +100,8 @@ def python() -> Image:
         subprocess.run([*pip, *download, "pip", *requirements], check=True)
         for wheel in Path(directory).iterdir():
             files[f"wheels/{wheel.name}"] = wheel.read_bytes()
-    for name in ("libpthread.so.0", "libdl.so.2"):  # only the wheels link to them
+    # Only the wheels link to the first two. glibc loads the last if a thread outlasts pip's exit.
+    for name in ("libpthread.so.0", "libdl.so.2", "libgcc_s.so.1"):
         library = f"usr/lib/x86_64-linux-gnu/{name}"
         files[library] = Path("/", library).read_bytes()
     variables = [
