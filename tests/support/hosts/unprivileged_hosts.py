@@ -12,7 +12,7 @@ ROOT_ID = 2 << 16
 
 
 class UnprivilegedHost(SystemdHost):
-    """A host whose ``eth0`` has its lab address, but is not connected to other hosts."""
+    """A host whose ``eth0`` has its lab address and a gateway, but reaches no other host."""
 
     def _launch(self, command, variables):
         os.chown(self._disk / "docker", ROOT_ID, ROOT_ID)
@@ -34,6 +34,8 @@ class UnprivilegedHost(SystemdHost):
 
     def await_boot(self):
         super().await_boot()
-        self.run("ip link add cable up type veth peer name eth0")
+        self.run("ip netns add gateway; ip link add eth0 type veth peer name cable netns gateway")
+        gateway = f"{SUBNET[GATEWAY]}/{SUBNET.prefixlen}"
+        self.run(f"ip -n gateway address add {gateway} dev cable; ip -n gateway link set cable up")
         self.run(f"ip address add {self.address}/{SUBNET.prefixlen} dev eth0; ip link set eth0 up")
         self.run(f"ip route add default via {SUBNET[GATEWAY]}")
