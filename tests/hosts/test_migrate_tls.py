@@ -124,6 +124,18 @@ def test_the_printed_steps_move_the_port_and_the_manual_moves_it_back(host, is_l
     check_port(host, 3)
 
 
+# A prompt discards earlier input, and so could cut a key in two that is typed ahead.
+ANSWER_PROMPTS = """
+: > screen
+typed=0
+for n in $(seq 1500); do
+    [ ! -e ended ] || break
+    if [ "$(grep -c 'enter unlock key' screen)" -gt $typed ]; then cat key; typed=$((typed + 1)); fi
+    sleep 0.2
+done | script -qefc 'trap "touch ended" EXIT; sh -e steps' screen
+"""
+
+
 @pytest.mark.parametrize("setup", ["flags"])
 def test_a_manager_with_autolock_migrates_moves_its_port_and_reboots(host):
     """The uploads' flag is lost in a reload, so live-restore stays on with any Docker."""
@@ -144,8 +156,7 @@ def test_a_manager_with_autolock_migrates_moves_its_port_and_reboots(host):
     report = host.run("swarm migrate check")
     assert "Next, on this host: the commands above" in report
     host.run("cat > steps", "\n".join(re.findall(r"(?m)^    (.+)", report)).encode())
-    typist = "for n in $(seq 300); do cat key || break; sleep 1; done"
-    host.run(f"{typist} | script -qec 'sh -e steps' /dev/null", seconds=400)
+    host.run(ANSWER_PROMPTS, seconds=400)
     check_port(host, 1)
     assert host.run("docker info -f '{{.LiveRestoreEnabled}}'").strip() == "true"
     as_deployed = "--stop-grace-period 1m --label overswarm.health=patient"
