@@ -59,7 +59,7 @@ def test_the_projects_serve_their_data_after_a_restore_and_a_reboot(
 
     host.run(INSTALL, request.getfixturevalue(deployer).read_bytes())
     host.run(f"swarm init --autolock --advertise-addr {host.address}; swarm unlock-key -q > key")
-    assert ("swarm unlock" in host.run("swarm docker-socket on")) == (deployer == "package")
+    assert "swarm unlock" in host.run("swarm docker-socket on")
     host.run("swarm unlock < key; swarm node wait")
     old = host.run("swarm node ls -q").strip()
     host.run(f"cp -r /usr/share/doc/overswarm/deploy/examples/shop .; cd shop; {USE_LAB_IMAGES}")
