@@ -287,6 +287,16 @@ CPU_PERIOD: Final = 100_000
 """The scheduler period to which a container's CPU quota applies, in microseconds."""
 
 NOT_IN_SWARM: Final = "This node is not part of a swarm"
+NOT_MEMBER: Final = (
+    'This node is not a swarm manager. Use "swarm init" or "swarm join" to connect this node '
+    "to swarm and try again."
+)
+"""The daemon's answer to a call for a manager outside a swarm, after dockerd's."""
+NOT_MANAGER: Final = (
+    "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. "
+    "Please run this command on a manager node or promote the current node to a manager."
+)
+"""The daemon's answer to a call for a manager on a worker, in dockerd's words."""
 
 MAX_MTU: Final = 65535
 MAX_VNI: Final = (1 << 24) - 1

@@ -13,18 +13,8 @@ from agent.member.state import MemberInfo, RunDirectory
 from agent.networks import Networks
 from agent.session.events import SessionPhase
 from agent.watched import Changes
+from swarm.contract import NOT_MANAGER, NOT_MEMBER
 from swarm.errors import PreconditionError
-
-# The texts that dockerd uses.
-NOT_MEMBER: Final = (
-    'This node is not a swarm manager. Use "swarm init" or "swarm join" to connect this node '
-    "to swarm and try again."
-)
-NOT_MANAGER: Final = (
-    "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. "
-    "Please run this command on a manager node or promote the current node to a manager."
-)
-
 
 LOCKED: Final = "this manager is locked: run 'swarm unlock' and enter its unlock key"
 

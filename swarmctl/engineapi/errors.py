@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.contract import NOT_IN_SWARM
+from swarm.contract import NOT_IN_SWARM, NOT_MANAGER, NOT_MEMBER
 
 _STATUSES: Final = {
     "INVALID_ARGUMENT": 400,
@@ -41,10 +41,6 @@ MULTI_HOST_ON_WORKER: Final = (
     "Cannot create a multi-host network from a worker node. Please create the network from a"
     " manager node."
 )
-_WORKER: Final = (
-    "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state."
-    " Please run this command on a manager node or promote the current node to a manager."
-)
 _OUTSIDE: Final = (
     'This node is not a swarm manager. Use "docker swarm init" or "docker swarm join" to connect'
     " this node to swarm and try again."
@@ -56,9 +52,11 @@ _LOCKED: Final = (
 _CODES: Final = {
     NOT_IN_SWARM: "NOT_IN_SWARM",
     _OUTSIDE: "NOT_IN_SWARM",
-    _WORKER: "NOT_MANAGER",
+    NOT_MANAGER: "NOT_MANAGER",
     _LOCKED: "LOCKED",
 }
+_ROLE_REFUSALS: Final = {NOT_MEMBER: _OUTSIDE, NOT_MANAGER: NOT_MANAGER}
+"""dockerd's message for each of the daemon's refusals of a call for a manager."""
 
 
 class RefusedError(Exception):
@@ -92,9 +90,10 @@ def refusal(status: str, text: str, detail: str = "") -> RefusedError:
 def manager_refusal(status: str, text: str, info: local_pb2.InfoResponse) -> RefusedError:
     """Convert a failed manager call to an HTTP error.
 
-    If this node is not an active manager, the error reports that instead.
+    If this node is not an active manager, the error reports that instead. ``info`` is newer than
+    the call, so the node may have become a manager since it refused.
     """
-    reason = _no_manager(info)
+    reason = _no_manager(info) or _ROLE_REFUSALS.get(text)
     if reason:
         return RefusedError(503, reason, text)
     if status in _OUTAGES:
@@ -115,7 +114,7 @@ def _no_manager(info: local_pb2.InfoResponse) -> str:
         return _LOCKED
     if not info.node_id:
         return info.error or _OUTSIDE
-    return "" if info.manager else _WORKER
+    return "" if info.manager else NOT_MANAGER
 
 
 def not_found(kind: str, text: str) -> RefusedError:

@@ -6,6 +6,7 @@ import pytest
 
 from manager.cluster.errors import SequenceError
 from swarm.api.overswarm.v1 import local_pb2
+from swarm.contract import NOT_MANAGER, NOT_MEMBER
 from swarmctl.engineapi.errors import manager_refusal, not_found
 
 MANAGER = {"node_id": "a", "manager": True}
@@ -17,6 +18,9 @@ MANAGER = {"node_id": "a", "manager": True}
         (SequenceError.status, str(SequenceError()), MANAGER, 500, "STALE_VERSION"),
         ("UNKNOWN", "anything else", MANAGER, 500, "UNKNOWN"),
         ("FAILED_PRECONDITION", "in use", MANAGER, 400, "FAILED_PRECONDITION"),
+        # The node has become a manager since it refused the call.
+        ("FAILED_PRECONDITION", NOT_MANAGER, MANAGER, 503, "NOT_MANAGER"),
+        ("FAILED_PRECONDITION", NOT_MEMBER, MANAGER, 503, "NOT_IN_SWARM"),
         ("UNAVAILABLE", "", {}, 503, "NOT_IN_SWARM"),
         ("UNAVAILABLE", "", {"node_id": "a"}, 503, "NOT_MANAGER"),
         ("UNAVAILABLE", "", {"lifecycle": local_pb2.NODE_LIFECYCLE_LOCKED}, 503, "LOCKED"),
