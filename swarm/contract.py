@@ -291,7 +291,7 @@ NOT_MEMBER: Final = (
     'This node is not a swarm manager. Use "swarm init" or "swarm join" to connect this node '
     "to swarm and try again."
 )
-"""The daemon's answer to a call for a manager outside a swarm, after dockerd's."""
+"""The daemon's answer to a call for a manager on a host that is in no swarm."""
 NOT_MANAGER: Final = (
     "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. "
     "Please run this command on a manager node or promote the current node to a manager."

@@ -102,7 +102,7 @@ def rollback(
 def rows_of(history: Sequence[Release]) -> list[Row]:
     """Return a row for each release, the newest first.
 
-    None is current unless the newest is good: the services may then run any mix of releases.
+    The newest is current only if it is good. Otherwise, the services may run a mix of releases.
     """
     from swarm.reports.releases import is_good
 
