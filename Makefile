@@ -10,7 +10,7 @@ CHECK_PRIVILEGES = $(PYTHON) -I swarm/linux/capabilities.py
 # Without compiled modules, every process that the tests start would compile the source again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help privileges runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release release-check test-pythons test-machines test-distribution test-migration-kernel record check docs soak combinations projects histories container-histories endure bench install package image lock clean
+.PHONY: help privileges runtime test-unit coverage hooks demo demo-docker demo-encrypted demo-migrate demo-stack test test-tools test-all test-release release-check test-pythons test-many-nodes test-machines test-distribution test-migration-kernel record check docs soak combinations projects histories container-histories endure bench install package image lock clean
 help:
 	@echo "Overswarm: containers on different hosts share private networks."
 	@echo
@@ -28,6 +28,7 @@ help:
 	@echo "  make release-check   the whole release procedure, in stages that can be continued and repeated (ARGS=--help)"
 	@echo "  make test-release    variants and the endurance test, to run before a release; not part of CI"
 	@echo "  make test-pythons    a part of these: make demo and make test with each newer Python; PYTHONS='3.11 trixie' selects others"
+	@echo "  make test-many-nodes another part: forty daemons recover from a partition; needs an idle host"
 	@echo "  make test-machines   the last part of these: the packages on emulated x86-64 and arm64 machines"
 	@echo "  make test-migration-kernel  a half-migrated swarm under a stock kernel in an emulated machine; not part of CI"
 	@echo "  make record          record the results of a real Docker swarm for tests/conformance again"
@@ -134,11 +135,13 @@ test-all: test-tools
 
 # Emulation is slow, so these tests run alone.
 MACHINE_TESTS = tests/hosts/test_machines.py
+# Forty daemons take all of two cores, so these run alone, too.
+MANY_NODES_TESTS = tests/lab/test_many_nodes.py
 
 test-release: test-tools
 	@bash deploy/packages.sh acme
-	$(WITH_ENGINES) $(PYTEST) --numprocesses 2 -m release --ignore $(MACHINE_TESTS) --costs 60 $(ARGS)
-	$(if $(ARGS),,$(MAKE) test-pythons test-machines)
+	$(WITH_ENGINES) $(PYTEST) --numprocesses 2 -m release --ignore $(MACHINE_TESTS) --ignore $(MANY_NODES_TESTS) --costs 60 $(ARGS)
+	$(if $(ARGS),,$(MAKE) test-pythons test-many-nodes test-machines)
 
 release-check: privileges $(STAMP)
 	@$(BIN)/python -m deploy.testing.release_check $(ARGS)
@@ -152,6 +155,10 @@ test-pythons: privileges
 	  [0-9]*|newest) deploy/testing/with-python.sh $$python make demo test ;; \
 	  *) FRESH_RELEASE=$$python deploy/testing/fresh.sh make demo test ;; \
 	esac; done
+
+test-many-nodes: runtime $(PROGRAMS)
+	@bash deploy/packages.sh test
+	$(BIN)/pytest $(MANY_NODES_TESTS) $(ARGS)
 
 test-machines: runtime
 	@bash deploy/packages.sh test hosts kernel machines

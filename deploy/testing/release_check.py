@@ -38,8 +38,11 @@ BENCHMARKS: Final = (
 )
 """The benchmarks, in the order of the manual's measurements. Each is a stage."""
 
-_OPTIONS: Final = {"simulations": "--timeout 3600 "}
-"""Further options for pytest. The simulations only compute, and pass however slowly they run."""
+_OPTIONS: Final = {
+    "simulations": "--timeout 3600 ",  # They only compute, and pass however slowly they run.
+    "lab": "--numprocesses 3 ",  # Its tests mostly wait, and take over an hour even so.
+}
+"""Further options for pytest."""
 
 STAGES: Final = {
     "ci": ".ci/run",
@@ -48,6 +51,7 @@ STAGES: Final = {
         for name, folders in FOLDERS.items()
     },
     "pythons": "make test-pythons",
+    "many-nodes": "make test-many-nodes",
     "machines": "make test-machines",
     "migration-kernel": "make test-migration-kernel",
     "combinations": "make combinations SEEDS=400",
