@@ -8,12 +8,13 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import docker
 import pytest
 from support.docker.engines import Engines, both_orders
 from support.docker.mixed import Mixed
-from support.lab.cluster import PROGRAM
+from support.lab.cluster import PROGRAM, SECONDS
 from support.lab.dns_mirror import ask, mirror
 from support.waiting import eventually
 
@@ -391,6 +392,9 @@ def test_a_restarting_container_outlasts_a_prune(hosts: Engines, blue: str) -> N
     hosts.docker("w1", "run", *options, IMAGE, "sh", "-c", script)
     eventually(lambda: "blue" in hosts.docker("w1", "network", "prune", "-f").split(), True)
     hosts.run("m1", "db", network="blue")
+    # By now, Docker's delay between restarts may have grown to its maximum of a minute.
+    logs = partial(hosts.docker, "w1", "logs", "app")
+    eventually(logs, lambda text: "hello from" in text, seconds=60 + SECONDS)
     assert hosts.page("m1", "db", "app").startswith("hello from")
 
 

@@ -191,6 +191,19 @@ class Node(Child):
         return self.sh(f"nsenter --net={self.router(net)} sh -c {shlex.quote(command)}")
 
 
+def _addresses_without_route(container: Child, endpoint: LocalEndpoint) -> set[str]:
+    """Return the endpoint's IPv6 addresses that the container has, but that receive nothing yet.
+
+    Even without duplicate address detection, the kernel adds their local routes in the background.
+    """
+    wanted = {address.ip.packed.hex() for address in endpoint.addresses if address.version == 6}
+    if not wanted:
+        return set()
+    net = Path(f"/proc/{container.process.pid}/net")
+    present = wanted.intersection((net / "if_inet6").read_text().split())
+    return present.difference(re.findall(r"(?m)^(\w+) 80 ", (net / "ipv6_route").read_text()))
+
+
 class Overlay:
     """The nodes and containers of a test, and the records about them that gossip would deliver."""
 
@@ -304,6 +317,7 @@ class Overlay:
         endpoint = self.endpoint(network, container, *addresses, **kwargs)
         node.plane.attach(endpoint)
         self.endpoints[endpoint.id] = (node, endpoint)
+        eventually(partial(_addresses_without_route, container, endpoint), set())
         return container
 
     def gossip(self) -> None:
