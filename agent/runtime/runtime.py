@@ -48,6 +48,8 @@ KILL_TIMEOUT: Final = 30.0
 
 Only a process that is stuck in the kernel takes this long.
 """
+MONITOR_TIMEOUT: Final = 5.0
+"""Seconds to wait for the monitor of a deleted container to exit, before its files are removed."""
 REMOVAL_TIMEOUT: Final = 15.0
 """How long to wait for a container's automatic removal before returning its exit code.
 
@@ -538,6 +540,10 @@ class Runtime:
 
     async def _delete(self, container: _Container) -> None:
         await self._release(container)
+        # A monitor writes the exit code last. During the removal, that would keep the directory.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(MONITOR_TIMEOUT):
+                await oci.ConmonProcess(container.path, container.current.spec.id).ended()
         await asyncio.to_thread(container.bundle.remove)
 
     async def _forget(self, container: _Container) -> None:

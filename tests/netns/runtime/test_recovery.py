@@ -37,6 +37,40 @@ async def end_of(pid: int, number: int) -> None:
     os.close(process)
 
 
+async def test_removal_waits_for_the_monitor_to_write_its_last_file(
+    runtime: Runtime, make_spec: MakeSpec, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spec = make_spec("true")
+    monitor = monitor_of(await runtime.create(spec))
+    remove, had_exit_file = Bundle.remove, []
+
+    def look_and_remove(self: Bundle) -> None:
+        had_exit_file.append((self.path / "exit").exists())
+        remove(self)
+
+    monkeypatch.setattr(Bundle, "remove", look_and_remove)
+    os.kill(monitor, signal.SIGSTOP)
+    removal = asyncio.ensure_future(runtime.remove(spec.id))
+    await asyncio.wait([removal], timeout=0.5)
+    os.kill(monitor, signal.SIGCONT)
+    await removal
+    assert had_exit_file == [True]
+
+
+async def test_a_frozen_monitor_does_not_prevent_the_removal(
+    runtime: Runtime, make_spec: MakeSpec, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.runtime.runtime.MONITOR_TIMEOUT", 0.01)
+    spec = make_spec("true")
+    monitor = monitor_of(await runtime.create(spec))
+    os.kill(monitor, signal.SIGSTOP)
+    try:
+        await runtime.remove(spec.id)
+    finally:
+        await end_of(monitor, signal.SIGKILL)
+    assert runtime.list() == ()
+
+
 async def test_running_workload_is_found_again_and_usable(
     node: Any, make_spec: MakeSpec, tmp_path: Path
 ) -> None:
