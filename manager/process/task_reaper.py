@@ -35,7 +35,7 @@ from manager.cluster.removed_networks import (
     tasks_to_detach,
 )
 from manager.cluster.services import has_external_scheduler
-from manager.cluster.tasks import is_active, is_live, remove_task
+from manager.cluster.tasks import has_run, is_active, is_live, remove_task
 from manager.releases import records
 from manager.store import Change, Store, Transaction, View
 from swarm.errors import InvariantError, SwarmError
@@ -131,7 +131,7 @@ class TaskReaper:
                 task.service_id and task.service_id not in self._store.view.services
             ):
                 self._remove[task.id] = None
-            elif ended and task.service_id:
+            elif task.service_id and (ended or _replaced_success(self._store.view, task)):
                 self._slots.add(slot_of(task))
 
     async def _reap(self) -> None:
@@ -214,18 +214,31 @@ def _surplus(view: View, service: Service, tasks: list[Task], limit: int) -> lis
         return ended[: -max(limit, 1)]
     if attempts := restart_policy_of(service.spec.task).max_attempts:
         limit = min(attempts + 1, max(limit, MAX_KEPT_ATTEMPTS))
-    # The scheduler still needs a task that has the slot's state, or whose end it has not handled
-    # yet.
-    history = [task for task in ended if task.slot_state is None and not _is_unhandled(task, tasks)]
+    # A task's success may cancel a replacement that has not run yet.
+    successes = {_replaced_success(view, task) for task in tasks if not has_run(task)}
+    history = [task for task in ended if task.id not in successes and not _is_needed(task, tasks)]
     # A task that serves until it is replaced must not displace the record of why that has failed.
     newest = max(tasks, key=lambda task: task.meta.created_at or 0)
     kept = sum(is_active(task) and is_live(task) for task in tasks if task is not newest)
     return history[: max(len(tasks) - kept - max(limit, 1), 0)]
 
 
+def _is_needed(task: Task, tasks: list[Task]) -> bool:
+    """Return whether a task has its slot's state, or the scheduler has not handled its end yet."""
+    return task.slot_state is not None or _is_unhandled(task, tasks)
+
+
 def _is_unhandled(task: Task, tasks: list[Task]) -> bool:
     newest = max(other.meta.created_at or 0 for other in tasks)
     return is_active(task) and (task.meta.created_at or 0) == newest
+
+
+def _replaced_success(view: View, task: Task) -> str:
+    """Return the ID of the predecessor of a task, if it has succeeded and needs no restart."""
+    old = view.tasks.get(task.slot_state.moved_task) if task.slot_state else None
+    if old is None or old.status.state is not TaskState.COMPLETE:
+        return ""
+    return "" if restart_policy_of(old.spec).after_success else old.id
 
 
 def slot_of(task: Task) -> Slot:

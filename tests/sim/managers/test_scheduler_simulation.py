@@ -70,6 +70,10 @@ def test_a_task_on_a_down_node_is_not_reported_as_running_while_an_update_fails(
     scenario.simulate(10557651, checker=reports.ReportChecker)
 
 
+def test_a_late_success_is_not_deleted_before_the_scheduler_has_seen_it():
+    scenario.simulate(29868810, checker=reports.ReportChecker)
+
+
 def test_an_old_task_does_not_stop_for_a_replacement_that_was_given_up():
     scenario.simulate(20128, checker=reports.ReportChecker)
 

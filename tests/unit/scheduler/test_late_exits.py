@@ -3,6 +3,7 @@
 import pytest
 from support.managers.scheduling.queries import deploy, end, running, status, tasks
 from support.managers.scheduling.services import labelled
+from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.cluster.services import roll_back_service
 from swarm.contract import STICKY_LABEL
@@ -98,6 +99,41 @@ def test_a_success_counts_although_a_drain_has_told_the_task_to_stop(world, mode
     world.change_leader()
     world.run(10)
     assert world.agents.started == {task.id}
+
+
+@pytest.mark.parametrize("mode", ["replicated", "job"])
+def test_a_short_history_keeps_a_success_until_the_scheduler_has_seen_it(mode):
+    with running_world(history=1) as world:
+        deploy(world, world.spec("web", mode, condition="on_failure", behaviour="hangs"))
+        (task,) = running(world)
+        world.agents.cut_off.add(task.node_id)
+        end(world, task, COMPLETE)
+        world.set_availability(task.node_id, NodeAvailability.DRAIN)
+        world.run(3)
+        world.reconnect(task.node_id)
+        world.run(10)
+        assert world.agents.started == {task.id}
+
+
+@pytest.mark.parametrize(
+    ("condition", "state", "waiting"),
+    [("on_failure", COMPLETE, 2), ("on_failure", FAILED, 1), ("any", COMPLETE, 1)],
+)
+def test_a_success_exceeds_the_history_only_until_its_replacement_runs(condition, state, waiting):
+    with running_world(history=1) as world:
+        world.run_docker("n3")  # Its late exit code does not cancel the replacement.
+        deploy(world, make(world, condition=condition))
+        (task,) = running(world)
+        world.cut_off("n3")
+        end(world, task, state)
+        world.run(10)
+        world.set_availability("n3", NodeAvailability.PAUSE)
+        world.reconnect("n3")
+        world.run(60)
+        assert len(tasks(world)) == waiting
+        world.set_availability("n3", NodeAvailability.ACTIVE)
+        world.run(60)
+        assert [it.status.state for it in tasks(world)] == [TaskState.RUNNING]
 
 
 def test_an_update_runs_although_the_old_task_has_succeeded(world):
