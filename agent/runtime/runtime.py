@@ -540,10 +540,13 @@ class Runtime:
 
     async def _delete(self, container: _Container) -> None:
         await self._release(container)
-        # A monitor writes the exit code last. During the removal, that would keep the directory.
-        with suppress(TimeoutError):
+        identity = container.current.spec.id
+        try:
+            # If the monitor created its exit file during the removal, the directory would remain.
             async with asyncio.timeout(MONITOR_TIMEOUT):
-                await oci.ConmonProcess(container.path, container.current.spec.id).ended()
+                await oci.ConmonProcess(container.path, identity).ended()
+        except TimeoutError:
+            log.warning("container.monitor_stuck", container=identity)
         await asyncio.to_thread(container.bundle.remove)
 
     async def _forget(self, container: _Container) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from agent.runtime.bundle import Bundle
 from agent.runtime.runtime import Runtime
@@ -65,9 +66,11 @@ async def test_a_frozen_monitor_does_not_prevent_the_removal(
     monitor = monitor_of(await runtime.create(spec))
     os.kill(monitor, signal.SIGSTOP)
     try:
-        await runtime.remove(spec.id)
+        with capture_logs() as logs:
+            await runtime.remove(spec.id)
     finally:
         await end_of(monitor, signal.SIGKILL)
+    assert "container.monitor_stuck" in [entry["event"] for entry in logs]
     assert runtime.list() == ()
 
 
