@@ -89,6 +89,7 @@ def test_an_old_task_does_not_stop_for_a_replacement_that_was_given_up():
         pytest.param(10206, id="a slot fails that a rollback has revived"),
         pytest.param(31471, id="a task exits while its move is prepared"),
         pytest.param(41854, id="a drained node becomes active before its last task has moved"),
+        pytest.param(54863668, id="a drain stops the old task in the commit that retries"),
         pytest.param(219448474, id="an attempt fails seconds after its update was resumed"),
     ],
 )

@@ -108,6 +108,8 @@ class Checker:
         self._world = world
         self._slots = defaultdict(SlotRecord)
         self._running_since = {}
+        self._before = {}
+        """The tasks that the current commit changes, as they were before it."""
         self._lifetimes = {}
         self._last_stop = {}
         self._spec_changed = {}
@@ -148,6 +150,7 @@ class Checker:
             for change in changes
             if isinstance(change.old, Service) and change.new is not None
         }
+        self._before = {it.old.id: it.old for it in reversed(changes) if isinstance(it.old, Task)}
         for change in changes:
             old, new = change.old, change.new
             self.data.check(old, new)
@@ -337,13 +340,15 @@ class Checker:
             is_checked = "CMD" in container_of(ended.spec).healthcheck.test
             was_healthy &= ended.id in self._running_since or not is_checked
         is_rollback = state_of(service) is UpdateState.ROLLBACK_STARTED
+        # A drain may stop the old task in the commit that makes the next attempt.
+        tasks = [self._before.get(it.id, it) for it in self._tasks(service, slot)]
         return (
             not was_healthy
             and update_config_of(service.spec, rollback=is_rollback).start_first
             and state_of(service) not in PAUSED
             and any(
                 is_active(it) and it.status.state is RUNNING and not is_same(it.spec, ended.spec)
-                for it in self._tasks(service, slot)
+                for it in tasks
             )
         )
 
