@@ -271,3 +271,7 @@ def test_the_checks_find_the_waits_of_release_0_5(tmp_path):
 def test_stopped_services_stay_stopped_and_start_again(block):
     for seed in block:
         stops.simulate_stops(seed)
+
+
+def test_the_checks_accept_two_edits_of_a_stopped_job_in_one_commit():
+    stops.simulate_stops(166964460)

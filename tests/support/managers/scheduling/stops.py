@@ -42,7 +42,8 @@ class StopChecker(Checker):
         for change in changes:
             old, new = change.old, change.new
             if isinstance(new, Service) and old is not None and old.stopped and new.stopped:
-                was_edited = old.last_edit != new.last_edit
+                # Two edits in one commit have the same version and time.
+                was_edited = old.last_edit != new.last_edit or old.spec != new.spec
                 is_same = old.job_status == new.job_status
                 self.require(was_edited or is_same, "a stopped job begins or ends a run", new.id)
             if isinstance(new, Task) and (service := self._view.services.get(new.service_id)):
