@@ -29,6 +29,7 @@ from manager.cluster.services import (
     roll_back_service,
 )
 from manager.cluster.tasks import delete_task, is_on_down_node, runtime_of
+from manager.cluster.versions import SeenVersion
 from manager.rpc.access import Caller
 from manager.rpc.filters import bounded, has_labels, one_of, select
 from manager.rpc.passwords import hide_passwords
@@ -36,7 +37,6 @@ from manager.rpc.requests import (
     ENCODED_AT_ONCE,
     Encoder,
     StoreClient,
-    check_version,
     required,
     required_field,
     retry_during_removal,
@@ -44,7 +44,7 @@ from manager.rpc.requests import (
 )
 from manager.rpc.secrets import FileCalls
 from manager.rpc.service_requests import apply_create, apply_update, read_service_spec
-from manager.store import TooLargeError, Transaction, View
+from manager.store import TableId, TooLargeError, Transaction, View
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2 as pb
 from swarm.api.docker.swarmkit import types_pb2
@@ -324,19 +324,20 @@ class Control(FileCalls):
         version = required_field(request, "node_version").index
         spec = codec.decode(NodeSpec, required_field(request, "spec"))
         check_labels(spec.annotations.labels)
+        seen = self._client.seen(TableId.NODE, node_id, version)
         if spec.desired_role is NodeRole.WORKER and not discards_images(spec):
-            version = await self._prepare_demotion(node_id, version)
+            seen = await self._prepare_demotion(node_id, seen)
 
         def build(tx: Transaction) -> None:
             node = tx.nodes.require(node_id)
-            check_version(node, version)
+            seen.check(node)
             update_node(tx, node, spec, self._managers(), self._quorum)
 
         view = await retry_quorum_check(lambda: self._client.write(caller, build))
         node = self._with_manager_status(view.nodes.require(node_id))
         return pb.UpdateNodeResponse(node=codec.encode(node))
 
-    async def _prepare_demotion(self, node_id: str, version: int) -> int:
+    async def _prepare_demotion(self, node_id: str, seen: SeenVersion) -> SeenVersion:
         """Copy the images that only a manager has, and return the node's version to update.
 
         A change of the node's status during the copy must not make the request out of date.
@@ -345,13 +346,13 @@ class Control(FileCalls):
             ImageLossError: no other manager can store one of the images.
         """
         before = self._client.store.view.nodes.require(node_id)
-        if before.spec.desired_role is NodeRole.WORKER or before.meta.version.index != version:
-            return version
+        if before.spec.desired_role is NodeRole.WORKER or not seen.is_current(before):
+            return seen
         with contextlib.suppress(TimeoutError, UnavailableError):  # the leader goes on trying
             async with asyncio.timeout(EVACUATION_SECONDS):
                 await self._evacuate(node_id)
         after = self._client.store.view.nodes.require(node_id)
-        return after.meta.version.index if after.spec == before.spec else version
+        return SeenVersion(after.meta.version.index, after) if after.spec == before.spec else seen
 
     async def RemoveNode(
         self, request: pb.RemoveNodeRequest, caller: Caller
@@ -416,10 +417,11 @@ class Control(FileCalls):
         spec = codec.decode(ClusterSpec, required_field(request, "spec"))
         check_cluster_spec(spec)
         rotation = request.rotation
+        seen = self._client.seen(TableId.CLUSTER, cluster_id, version)
 
         def build(tx: Transaction) -> None:
             cluster = tx.clusters.require(cluster_id)
-            check_version(cluster, version)
+            seen.check(cluster)
             root = apply_ca_config(cluster.root_ca, spec.ca_config, now=utc(tx.now))
             update_cluster(
                 tx,

@@ -10,12 +10,12 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from manager.cluster.errors import SequenceError
 from manager.cluster.nodes import QuorumError
 from manager.cluster.removed_networks import RemovalPendingError
+from manager.cluster.versions import SeenVersion
 from manager.rpc import audit
 from manager.rpc.access import Caller
-from manager.store import RepeatedError, Store, StoreObject, Transaction, View
+from manager.store import RepeatedError, Store, StoreObject, TableId, Transaction, View
 from swarm.api import codec
 from swarm.errors import InvalidArgumentError, StaleError, SwarmError
 
@@ -54,6 +54,10 @@ class StoreClient:
         """Return the current cluster state with a linearizable read."""
         await self.read_barrier()
         return self.store.view
+
+    def seen(self, table: TableId, item_id: str, index: int) -> SeenVersion:
+        """Look up the version of an object that a caller has read."""
+        return SeenVersion(index, self.store.find_version(table, item_id, index))
 
     async def write(self, caller: Caller, build: Callable[[Transaction], object]) -> View:
         """Commit a transaction at most once per request, and return the resulting state.
@@ -152,12 +156,6 @@ class Encoder:
         except StaleError:
             self._known.clear()
         self._commits = self._store.watch()
-
-
-def check_version(item: StoreObject, index: int) -> None:
-    """Check that a caller has seen the current version of the object that it updates."""
-    if item.meta.version.index != index:
-        raise SequenceError
 
 
 async def retry_quorum_check(attempt: Callable[[], Awaitable[T]]) -> T:

@@ -7,9 +7,10 @@ from typing import Any
 
 from manager.cluster.file_versions import update_file
 from manager.cluster.secrets import check_file, create_file, remove_file
+from manager.cluster.versions import SeenVersion
 from manager.rpc.access import Caller
 from manager.rpc.filters import has_labels, select
-from manager.rpc.requests import StoreClient, check_version, required, required_field
+from manager.rpc.requests import StoreClient, required, required_field
 from manager.store import ObjectTable, TooLargeError, Transaction, View
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2 as pb
@@ -61,7 +62,7 @@ class Files:
 
         def build(tx: Transaction) -> None:
             item = self._table(tx).require(item_id)
-            check_version(item, version)
+            SeenVersion(version).check(item)
             update_file(tx, item, spec, new_id=caller.new_id(), deploying=request.deploying)
 
         try:

@@ -20,6 +20,7 @@ from manager.store.log_format import (
     encode_entry,
 )
 from manager.store.machine import RepeatedError, StoreMachine
+from manager.store.tables import StoreObject, TableId
 from manager.store.transaction import Transaction, TransactionBatch, View
 from manager.store.watch import Commit, CommitHistory, Topic, Watch
 from swarm.errors import (
@@ -125,6 +126,13 @@ class Store:
     def history(self) -> Watch:
         """Return a stream of commits that starts with the oldest one in the history."""
         return Watch(self._history, self._history.start)
+
+    def find_version(self, table: TableId, item_id: str, index: int) -> StoreObject | None:
+        """Return version ``index`` of an object, if it is current or was replaced recently."""
+        item: StoreObject | None = self._machine.state.tables[table].get(item_id)
+        if item is not None and item.meta.version.index == index:
+            return item
+        return self._history.find_replaced(table, item_id, index)
 
     def find_repeated(self, request_id: str) -> RepeatedError | None:
         """Return the error that a retry of a request would get, or None if it is not remembered."""

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, KeysView
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import takewhile
 from typing import TypeAlias
 
 from manager.store.log_format import StoreAction
@@ -146,6 +147,16 @@ class CommitHistory:
                 "read the state again"
             )
         return self.start + bisect_right(self._commits, index, key=lambda commit: commit.index)
+
+    def find_replaced(self, table: TableId, item_id: str, index: int) -> StoreObject | None:
+        """Return version ``index`` of an object, if the history has the commit that replaced it."""
+        later = takewhile(lambda commit: commit.index > index, reversed(self._commits))
+        for commit in later:
+            for change in commit.changes if item_id in commit.topics else ():
+                old = change.old if change.table is table else None
+                if old is not None and old.id == item_id and old.meta.version.index == index:
+                    return old
+        return None
 
     def at(self, position: int) -> Commit | None:
         """Return the commit at a position, or None if there is none yet.

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
+import pytest
+
+from manager.cluster.versions import SeenVersion
 from manager.rpc.requests import ENCODED_AT_ONCE
 from swarm.api.docker.swarmkit import (
     ca_pb2,
@@ -19,7 +23,17 @@ from swarm.api.docker.swarmkit import (
 )
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import ROOT_NAME, Credentials, Role
-from swarm.model import NodeRole, Task
+from swarm.model import (
+    Annotations,
+    ClientCertificate,
+    JoinTokens,
+    Node,
+    NodeDescription,
+    NodeRole,
+    NodeState,
+    SlotHome,
+    Task,
+)
 
 Code = Callable[..., Any]
 
@@ -435,6 +449,77 @@ class TestClusters:
             dispatcher_pb2.HeartbeatRequest(session_id=session.id)
         )
         assert 27 <= beat.period.ToNanoseconds() / 1e9 <= 33
+
+
+def labelled(item):
+    annotations = Annotations(name=item.spec.annotations.name, labels={"by": "another user"})
+    return replace(item, spec=replace(item.spec, annotations=annotations))
+
+
+ACCEPTED, REFUSED = "OK", "UNKNOWN"
+CHANGES_OF_NODES = {
+    "description": (lambda n: replace(n, description=NodeDescription(hostname="new")), ACCEPTED),
+    "addresses": (lambda n: replace(n, attachments=()), ACCEPTED),
+    "message": (lambda n: replace(n, status=replace(n.status, message="no engine")), ACCEPTED),
+    "state": (lambda n: replace(n, status=replace(n.status, state=NodeState.DOWN)), REFUSED),
+    "spec": (labelled, REFUSED),
+}
+CHANGES_OF_THE_CLUSTER = {
+    "homes": (lambda c: replace(c, slot_homes=(SlotHome(service="db", slot=1),)), ACCEPTED),
+    "clients": (lambda c: replace(c, client_certificates=(ClientCertificate(),)), ACCEPTED),
+    "tokens": (
+        lambda c: replace(c, root_ca=replace(c.root_ca, join_tokens=JoinTokens())),
+        REFUSED,
+    ),
+    "spec": (labelled, REFUSED),
+}
+
+
+class TestChangesBetweenReadingAndUpdating:
+    """``docker node update`` and ``docker swarm update`` read an object, and then send it back."""
+
+    @staticmethod
+    async def check(call: Any, outcome: str, code_of: Code) -> None:
+        if outcome == ACCEPTED:
+            await call
+        else:
+            assert await code_of(call) == (outcome, "update out of sequence")
+
+    @pytest.mark.parametrize("what", CHANGES_OF_NODES)
+    async def test_node(self, swarm: Any, code_of: Code, what: str) -> None:
+        change, outcome = CHANGES_OF_NODES[what]
+        engine = await swarm.worker()
+        await engine.register()
+        get = control_pb2.GetNodeRequest(node_id=engine.node_id)
+        seen = (await swarm.control.GetNode(get)).node
+        await swarm.manager.store.transact(lambda tx: tx.update(change(tx.nodes.require(seen.id))))
+        assert swarm.view.nodes.require(seen.id).meta.version.index > seen.meta.version.index
+        seen.spec.annotations.labels["a"] = "b"
+        request = control_pb2.UpdateNodeRequest(
+            node_id=seen.id, node_version=seen.meta.version, spec=seen.spec
+        )
+        await self.check(swarm.control.UpdateNode(request), outcome, code_of)
+        labels = swarm.view.nodes.require(seen.id).spec.annotations.labels
+        assert ("a" in labels) == (outcome == ACCEPTED)
+
+    def test_a_new_role_counts(self) -> None:
+        # Without a manager, which would at once restore the role that the spec asks for.
+        assert not SeenVersion(1, Node()).is_current(Node(role=NodeRole.MANAGER))
+
+    @pytest.mark.parametrize("what", CHANGES_OF_THE_CLUSTER)
+    async def test_cluster(self, swarm: Any, code_of: Code, what: str) -> None:
+        change, outcome = CHANGES_OF_THE_CLUSTER[what]
+        seen = (await swarm.control.ListClusters(control_pb2.ListClustersRequest())).clusters[0]
+        await swarm.manager.store.transact(lambda tx: tx.update(change(tx.clusters.only())))
+        homes = swarm.view.clusters.only().slot_homes
+        seen.spec.annotations.labels["a"] = "b"
+        request = control_pb2.UpdateClusterRequest(
+            cluster_id=seen.id, cluster_version=seen.meta.version, spec=seen.spec
+        )
+        await self.check(swarm.control.UpdateCluster(request), outcome, code_of)
+        cluster = swarm.view.clusters.only()
+        assert ("a" in cluster.spec.annotations.labels) == (outcome == ACCEPTED)
+        assert cluster.slot_homes == homes
 
 
 async def test_concurrent_long_task_lists_are_complete_and_sorted(swarm: Any) -> None:

@@ -10,6 +10,7 @@ import shutil
 import tarfile
 import time
 from contextlib import suppress
+from dataclasses import replace
 
 import grpc.aio
 import pytest
@@ -32,7 +33,7 @@ from swarm.images import blobs
 from swarm.images.blobs import BlobDirectory
 from swarm.images.download import Download
 from swarm.images.reference import DISCARD_LABEL, RETENTION_SECONDS, parse
-from swarm.model import NodeRole, Task, TaskState, TaskStatus
+from swarm.model import NodeDescription, NodeRole, Task, TaskState, TaskStatus
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.health.images import judge_images
@@ -447,6 +448,22 @@ async def test_a_demotion_that_would_lose_an_image_must_be_forced(group, monkeyp
     await await_demotion(second, node, first)
     assert DISCARD_LABEL not in second.view.nodes.require(node.id).spec.annotations.labels
     assert (await findings(second)).startswith("failed: no reachable manager has image web")
+
+
+@pytest.mark.long
+async def test_a_report_of_the_node_does_not_skip_that_check(group, monkeypatch, code_of):
+    first, _, _ = await sole_holder(group, monkeypatch)
+    seen = node_of(first, first)
+    monkeypatch.setattr(BlobDirectory, "require_space", refuse_space)
+    reported = replace(seen, description=NodeDescription(hostname="renamed"))
+    await first.manager.store.transact(lambda tx: tx.update(reported))
+    request = control_pb2.UpdateNodeRequest(
+        node_id=seen.id,
+        node_version=codec.encode(seen.meta.version),
+        spec=codec.encode(replace(seen.spec, desired_role=NodeRole.WORKER)),
+    )
+    _, text = await code_of(first.control.UpdateNode(request))
+    assert "the only copy of image web" in text
 
 
 def refuse_space(*_):

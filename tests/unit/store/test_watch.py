@@ -34,6 +34,27 @@ async def test_the_object_count_includes_the_history(running: Running, monkeypat
         assert store.object_count == 3 + 2
 
 
+async def test_earlier_versions_are_found_while_the_history_has_their_end(running, monkeypatch):
+    monkeypatch.setattr(watch, "HISTORY_COMMITS", 3)
+    async with running() as (store, _):
+        await make(store, "a", "b", "c", "d")  # The creation of "a" has left the history.
+        versions = [store.view.tasks.require("a")]
+
+        async def change(slot):
+            await store.transact(lambda tx: tx.update(replace(tx.tasks.require("a"), slot=slot)))
+            versions.append(store.view.tasks.require("a"))
+
+        def find(task):
+            return store.find_version(TableId.TASK, "a", task.meta.version.index)
+
+        await change(1)
+        await change(2)
+        assert [find(task) for task in versions] == versions
+        assert find(store.view.tasks.require("d")) is None
+        await make(store, "e", "f")
+        assert [find(task) for task in versions] == [None, *versions[1:]]
+
+
 async def test_a_watch_with_topics_gets_only_their_commits(running: Running) -> None:
     async with running() as (store, _):
         objects, table = store.watch("b", "d", TableId.NODE), store.watch(TableId.TASK)
