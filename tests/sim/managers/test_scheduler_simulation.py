@@ -91,6 +91,10 @@ def test_an_old_task_does_not_stop_for_a_replacement_that_was_given_up():
         pytest.param(41854, id="a drained node becomes active before its last task has moved"),
         pytest.param(54863668, id="a drain stops the old task in the commit that retries"),
         pytest.param(219448474, id="an attempt fails seconds after its update was resumed"),
+        pytest.param(910001232, id="a task finishes during its move, whose target goes down"),
+        pytest.param(920004394, id="a node is drained again after all attempts to move failed"),
+        pytest.param(920004414, id="a node returns with a starting task during a rollback"),
+        pytest.param(920005174, id="a task begins to run between a plan and its commit"),
     ],
 )
 def test_the_checks_accept_a_rare_order_of_events(seed):
@@ -275,3 +279,8 @@ def test_stopped_services_stay_stopped_and_start_again(block):
 
 def test_the_checks_accept_two_edits_of_a_stopped_job_in_one_commit():
     stops.simulate_stops(166964460)
+
+
+@pytest.mark.parametrize("seed", [930003231, 930004621])
+def test_the_checks_accept_a_start_just_before_a_stop_in_one_commit(seed):
+    stops.simulate_stops(seed)

@@ -310,6 +310,7 @@ class Checker:
                 since = max(self._spec_changed[service.id], record.spec_changed)
                 allowed = self._may_restart(record, since, -SLACK)
                 allowed |= self._is_retried(service, slot, record.ended)
+                allowed |= self._moves_live_task(task)
                 self.require(allowed, "a restart limit is exceeded", task.id, record.restarts)
             record.restarts.append(task.meta.created_at)
             self.counts["restarts"] += 1
@@ -350,6 +351,16 @@ class Checker:
                 is_active(it) and it.status.state is RUNNING and not is_same(it.spec, ended.spec)
                 for it in tasks
             )
+        )
+
+    def _moves_live_task(self, task):
+        """Whether a task takes over from one whose node has just been drained or gone down."""
+        moved = self._view.tasks.get(task.slot_state.moved_task)
+        return (
+            moved is not None
+            and is_active(moved)
+            and (moved.id in self._drained or moved.id in self._stranded)
+            and self._world.now() - self._nodes_changed[moved.node_id] <= SLACK
         )
 
     def _may_restart(self, record, since, slack):
@@ -574,7 +585,11 @@ class Checker:
             if not is_new:
                 self.require(all(active), "completed with an old task", slot)
             elif record.created_at > service.update_status.started_at:
-                is_running = all(task.status.state is RUNNING for task in tasks if is_active(task))
+                # A task that returns with its node takes the place of the update's pending one.
+                is_running = all(
+                    task.status.state is RUNNING or self._is_from_before(service, task)
+                    for task in filter(is_active, tasks)
+                )
                 is_waiting = any(active) and not (record.has_run or is_running)
                 self.require(not is_waiting, "completed before a task has run", slot)
                 self.require(
@@ -582,6 +597,10 @@ class Checker:
                     "completed although a task has failed",
                     slot,
                 )
+
+    def _is_from_before(self, service, task):
+        """Whether a task was stranded on a node, and is older than the service's update."""
+        return task.id in self._stranded and task.meta.created_at < service.update_status.started_at
 
     def _was_watched(self, slot, record):
         return self._nodes_changed.get(slot[1], 0) < record.created_at

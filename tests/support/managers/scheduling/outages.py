@@ -6,6 +6,7 @@ from collections import defaultdict
 
 from support.managers.scheduling.data import is_sticky
 from support.managers.scheduling.moves import RACE
+from support.managers.scheduling.services import MS
 from swarm.model import Node, NodeAvailability, NodeState, Task, TaskState
 
 RUNNING = TaskState.RUNNING
@@ -37,6 +38,7 @@ class OutageRules:
         self._state_changed = defaultdict(int)
         self._last_change = defaultdict(int)
         """When a prepared or running task of each slot last ended."""
+        self._running_since = defaultdict(int)
         self._has_served = set()
         self._failed = set()
         """The slots and revisions in which a task has ended by itself."""
@@ -56,6 +58,8 @@ class OutageRules:
             return
         if new.status.state is new.desired_state is RUNNING:
             self._has_served.add(_slot_of(new))
+        if old.status.state < RUNNING is new.status.state:
+            self._running_since[new.id] = now
         if old.status.state <= RUNNING < new.status.state:
             if old.status.state >= TaskState.READY:
                 self._last_change[_slot_of(new)] = now
@@ -79,6 +83,9 @@ class OutageRules:
             return
         if self._is_recent(self._last_change[_slot_of(task)]):
             return  # its replacement has failed between the plan and the commit
+        is_new = self._world.now() - self._running_since[task.id] < self._world.latency * MS
+        if is_new:
+            return  # it was still starting when the plan was made
         slots = defaultdict(list)
         for other in view.tasks.by_service(service.id):
             if other.desired_state <= RUNNING >= other.status.state:

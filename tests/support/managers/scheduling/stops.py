@@ -39,15 +39,19 @@ class StopChecker(Checker):
         self._completed = set()
 
     def check(self, changes):
+        """Check one commit. It can stop a service after it has started one of its tasks."""
+        services = {it.old.id: it.old for it in reversed(changes) if isinstance(it.old, Service)}
         for change in changes:
             old, new = change.old, change.new
+            if isinstance(new, Service):
+                services[new.id] = new
             if isinstance(new, Service) and old is not None and old.stopped and new.stopped:
                 # Two edits in one commit have the same version and time.
                 was_edited = old.last_edit != new.last_edit or old.spec != new.spec
                 is_same = old.job_status == new.job_status
                 self.require(was_edited or is_same, "a stopped job begins or ends a run", new.id)
             if isinstance(new, Task) and (service := self._view.services.get(new.service_id)):
-                self._check_task(service, old, new)
+                self._check_task(services.get(service.id, service), old, new)
 
     def _check_task(self, service, old, task):
         run = slot_of(service, task), task.job_iteration
