@@ -42,15 +42,18 @@ class Lingering:
         """Let one task of a stop-first service stay if all that serve are on drained nodes."""
         if self._context.start_first or not self._context.can_hand_over:
             return
-        spared = ""
+        spared = unreplaced = ""
         # The last slot gets a node last, so its replacement takes no room from the others.
         for slot in slots:
             for task in filter(_has_serving_process, slot.tasks):
                 if self._residency.is_leaving_drained_node(task):
                     spared = task.id
+                    if task is slot.head:
+                        unreplaced = task.id
                 elif self._residency.is_serving(task):
                     return
-        self._context.spared_task = spared
+        # A replacement that an update has already prepared can serve first, so it must not wait.
+        self._context.spared_task = unreplaced or spared
 
     def stop_needless_tasks(self, slots: Sequence[Slot]) -> None:
         """Stop the tasks on drained nodes for which no replacement is on its way."""

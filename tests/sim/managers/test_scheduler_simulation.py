@@ -74,6 +74,10 @@ def test_a_late_success_is_not_deleted_before_the_scheduler_has_seen_it():
     scenario.simulate(29868810, checker=reports.ReportChecker)
 
 
+def test_a_drain_during_an_update_spares_a_task_for_which_no_replacement_waits():
+    scenario.simulate(940004222, checker=reports.ReportChecker)
+
+
 def test_an_old_task_does_not_stop_for_a_replacement_that_was_given_up():
     scenario.simulate(20128, checker=reports.ReportChecker)
 
