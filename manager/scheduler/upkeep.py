@@ -139,6 +139,8 @@ class Upkeep:
         if head is not None and not self._has_result(slot, head):
             slot.change(head, desired_state=max(TaskState.SHUTDOWN, head.desired_state))
             slot.remember(stopped=True)
+            if not is_assigned(head):  # Nothing would keep its reason for waiting up to date.
+                slot.change(head, status=replace(head.status, err=""))
 
     def _has_result(self, slot: Slot, head: Task) -> bool:
         """Return whether a task has an outcome that neither a stop nor a start changes."""

@@ -214,6 +214,8 @@ def _status(replica: Replica) -> str:
     if replica.state == "running":
         health = {"": "", "healthy": " (healthy)", "starting": " (health: starting)"}
         return f"Up {age}{health[replica.health]}"
+    if replica.is_cancelled:
+        return "Never started"
     if replica.state == "unknown":
         return "Unknown (node unreachable)"
     if replica.state == "exited" and container.get("ContainerID") and status["State"] != "rejected":

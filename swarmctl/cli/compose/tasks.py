@@ -38,8 +38,15 @@ class Replica:
         self.name = f"{key}-{self.index or self.node}".removesuffix("-")
 
     @property
+    def is_cancelled(self) -> bool:
+        """Whether the task was stopped before it had a node, so that it stays pending for good."""
+        return self.task.get("DesiredState") == "shutdown" and not self.task.get("NodeID")
+
+    @property
     def state(self) -> str:
         """The container's state, or ``unknown`` if it ran when its node was last heard of."""
+        if self.is_cancelled:
+            return "exited"
         state = _STATES.get(self.task["Status"]["State"], "created")
         return "unknown" if state == "running" and not self.is_reachable else state
 

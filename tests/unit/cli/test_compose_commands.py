@@ -53,6 +53,21 @@ def test_states(item, state, status):
     assert re.fullmatch(status, row["Status"])
 
 
+@pytest.mark.parametrize(
+    ("fields", "state", "status"),
+    [
+        ({"DesiredState": "shutdown"}, "exited", "Never started"),
+        ({"DesiredState": "running"}, "created", "Pending"),
+        ({"DesiredState": "shutdown", "NodeID": "n"}, "created", "Pending"),
+    ],
+)
+def test_a_task_that_is_stopped_before_it_has_a_node_is_over(fields, state, status):
+    item = replica("pending")
+    item.task |= fields
+    row = _row("shop", item, no_trunc=False)
+    assert (row["State"], row["Status"]) == (state, status)
+
+
 def test_replicas_count_from_one_or_are_named_after_their_node():
     names = [replica("running", mode=mode, slot=0).name for mode in ("ReplicatedJob", "Global")]
     assert names == ["web-1", "web-w1"]

@@ -66,6 +66,21 @@ def test_a_service_stays_stopped_and_returns_to_its_nodes(world, mode, condition
     assert (places(world), report(world).phase) == (before, RolloutPhase.COMPLETE)
 
 
+def test_a_stopped_task_without_a_node_gives_no_reason_until_the_start(world):
+    for node_id in ("n1", "n2", "n3"):
+        world.set_label(node_id, "no")
+    deploy(world, world.spec("web", constraints=["node.labels.ok==yes"]))
+
+    def reasons():
+        return [task.status.err.partition(" (")[0] for task in tasks(world)]
+
+    assert reasons() == ["no suitable node"]
+    do(world, stop_service)
+    assert reasons() == [""]
+    do(world, start_service)
+    assert reasons() == ["no suitable node"]
+
+
 def test_a_stop_names_the_node_that_it_waits_for(world):
     deploy(world, world.spec("web", "global"))
     world.cut_off("n2")
