@@ -54,7 +54,7 @@ def replace(client: Client, lost: str, successor: str, force: bool) -> None:
         sources.update(_data_of(service, slots, new))
     question = CheckMoveRequest(lost_node_id=old, node_id=new.id)
     objections = list(check_move(client, question).objections)
-    remedies = ["correct that or choose another successor"] if objections else []
+    remedies = [_remedy(moving, old, new)] if objections else []
     try:
         _require_data(client, new, sources)
     except (PreconditionError, UnavailableError) as error:
@@ -85,6 +85,18 @@ def tied_to(node_id: str, services: Sequence[Service], homes: Sequence[SlotHome]
     names = {home.service for home in homes if home.node_id == node_id}
     specs = [service.spec for service in services]
     return names | {spec.annotations.name for spec in specs if pin_of(spec) == node_id}
+
+
+def _remedy(moving: Sequence[Service], old: str, new: Node) -> str:
+    """Say what to do if the managers object to a move."""
+    tasks = (with_moved_pin(service.spec, old, new.id).task for service in moving)
+    if all(satisfies(task.placement, new) for task in tasks):
+        return "correct that or choose another successor"
+    # A deployment is no help here, because it waits for the replicas that this command moves.
+    return (
+        "correct that ('swarm service update --constraint-rm' removes a constraint)"
+        " or choose another successor"
+    )
 
 
 def _find_lost(

@@ -81,9 +81,19 @@ async def test_an_unsuitable_successor_is_refused(site):
     status, err = await site.run("node replace lost w1")
     assert (status, site.homes()) == (1, "lost w1")
     assert "db.1 cannot run on w1, which is not suitable (max replicas per node" in err
+    assert "--constraint-rm" not in err
     status, err = await site.run("node replace --force lost w1")
     assert (status, site.homes()) == (0, "w1 w1")
     assert "Warning: db.1 cannot run on w1" in err
+
+
+async def test_the_advice_for_a_constraint_on_the_lost_node_works(site):
+    await site.create("db", "lost", "--constraint node.hostname==lost")
+    status, err = await site.run("node replace lost w1")
+    assert (status, site.homes()) == (1, "lost")
+    assert "'swarm service update --constraint-rm' removes a constraint" in err
+    await site.run("service update -d --constraint-rm node.hostname==lost db")
+    assert (await site.run("node replace lost w1"), site.homes()) == ((0, ""), "w1")
 
 
 async def test_the_manager_checks_each_request_itself(site, swarm):
