@@ -74,8 +74,8 @@ class Roller:
             slot.add_task(self._update.first_state(paced=True))
 
     def _may_update(self, slot: Slot) -> bool:
-        if not (slot.is_occupied or self._update.is_active or self._update.has_skipped(slot)):
-            return False  # only an update restarts a slot that has finished
+        if not self._update.applies_to(slot):
+            return False
         # The slot of a global service can be updated only while its node is reachable.
         return not slot.key.node_id or self._residency.is_reachable(slot)
 

@@ -70,7 +70,7 @@ class SlotReporter:
             return SlotPhase.COMPLETED, None
         if slot.is_stranded:
             return self._blocked_by_node(head)
-        if slot.is_outdated and (slot.is_occupied or self.update.is_active):
+        if slot.is_outdated and self.update.applies_to(slot):
             wait = self._absence(head) if slot.key.node_id else None
             return SlotPhase.OUTDATED, wait or _TURN_WAIT
         if not slot.is_occupied:

@@ -235,6 +235,13 @@ class Update:
             return False
         return old.status.state is TaskState.RUNNING and _was_never_healthy(head)
 
+    def applies_to(self, slot: Slot) -> bool:
+        """Return whether an outdated slot is to get a new task.
+
+        One that has finished gets it only from an update that is under way, or that it missed.
+        """
+        return slot.is_occupied or self.is_active or self.has_skipped(slot)
+
     def has_skipped(self, slot: Slot) -> bool:
         """Return whether an outdated global slot missed this update because its node was away."""
         if not slot.key.node_id or slot.head is None or slot.is_stranded:

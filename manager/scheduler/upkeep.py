@@ -206,7 +206,8 @@ class Upkeep:
             return
         revives = self._update.revives(slot, head, replaces_tasks=self._context.has_outdated_slots)
         if replaces and revives and not self._residency.is_stranded(head):
-            self._replace(slot, head, self._update.first_state(paced=False))
+            first = self._update.first_state(paced=False)
+            self._replace(slot, head, replace(first, moved_task=slot.state.moved_task))
             return
         if replaces and Effect.UNDER_WAY in self._update.effects(slot):
             slot.state = replace(slot.state, settled_at=self._now)  # no task will run here

@@ -78,6 +78,14 @@ def test_a_drain_during_an_update_spares_a_task_for_which_no_replacement_waits()
     scenario.simulate(940004222, checker=reports.ReportChecker)
 
 
+def test_a_finished_global_slot_that_missed_an_update_is_not_reported_as_given_up():
+    scenario.simulate(940005068, checker=reports.ReportChecker)
+
+
+def test_a_task_on_a_down_node_gives_a_revived_slot_no_further_attempts():
+    scenario.simulate(940003912, checker=reports.ReportChecker)
+
+
 def test_an_old_task_does_not_stop_for_a_replacement_that_was_given_up():
     scenario.simulate(20128, checker=reports.ReportChecker)
 
@@ -99,6 +107,7 @@ def test_an_old_task_does_not_stop_for_a_replacement_that_was_given_up():
         pytest.param(920004394, id="a node is drained again after all attempts to move failed"),
         pytest.param(920004414, id="a node returns with a starting task during a rollback"),
         pytest.param(920005174, id="a task begins to run between a plan and its commit"),
+        pytest.param(940004670, id="a node returns between a drain's plan and its commit"),
     ],
 )
 def test_the_checks_accept_a_rare_order_of_events(seed):

@@ -134,6 +134,8 @@ class MoveRules:
             return False
         if node.spec.availability is NodeAvailability.DRAIN:
             return False
+        if self._world.now() - self._changed.get(node.id, 0) < RACE:
+            return False  # The node may have been down when the plan was made.
         has_failed = self._failed_at[task.service_id, task.slot] >= drained_at
         delay = self._world.revision_of(task.spec).delay * 1000 * MS
         is_late = self._world.now() + delay + RACE > drained_at + RETRY_WINDOW - LONGEST_BACKOFF
