@@ -67,6 +67,8 @@ def _warm_up(site: FastPathNodes, address: str = B) -> None:
     """Return right after a connection that no host has seen."""
 
     def is_unseen() -> bool:
+        # An entry lasts for a second, so on a busy host that of the last attempt may have expired.
+        _short_connection(site, address)
         seen = _seen(site)
         _short_connection(site, address)
         return _seen(site) == seen
