@@ -183,8 +183,8 @@ def test_the_nightly_job_removes_only_unused_images(hosts, tmp_path):
         engine.docker("import", str(empty_image), "unused")
         engine.docker("volume", "create", "data")
 
-    # The images of this test are not a week old.
-    run_on(hosts, "m1", create.replace("168h", "0s") + example("prune-now"))
+    # The images of this test are new, and with "0s", Docker keeps those of the current second.
+    run_on(hosts, "m1", create.replace("168h", "-1m") + example("prune-now"))
     eventually(lambda: set(nodes_with(hosts, "prune", "Complete")), set(NODES))
     assert "Total reclaimed space" in hosts.docker("m1", "service", "logs", "prune")
     for engine in hosts.engines.values():
