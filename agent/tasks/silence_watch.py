@@ -149,6 +149,8 @@ class SilenceWatch:
                 is_over = busy is None and progress is not Progress.EXITED
                 if is_over or busy is not first or not engine.is_up:
                     return
+                if busy is None:  # The engine may hear of the exit late, and only then get stuck.
+                    engine.busy.probe(container_id)
                 yield Holdup(
                     progress=progress,
                     endpoints=self._endpoints,

@@ -46,6 +46,12 @@ def await_task(hosts, name, wanted):
     await_output(hosts, wanted, "docker", "service", "ps", "--no-trunc", form, name)
 
 
+def only_process(hosts, name):
+    pids = processes.processes_of(hosts.lab.state, "m1")
+    (pid,) = (pid for pid in pids if Path(f"/proc/{pid}/comm").read_text() == f"{name}\n")
+    return pid
+
+
 def test_a_stalled_log_holds_up_only_the_exit_code(hosts, tmp_path):
     data = f"--mount=type=bind,src={tmp_path},dst=/data"
     with stalled_collector(hosts.engines["m1"]) as log:
@@ -68,6 +74,24 @@ def test_a_stalled_log_holds_up_only_the_exit_code(hosts, tmp_path):
     assert (tmp_path / "job").read_text() == "run\n"
 
 
+def test_a_stalled_log_is_named_if_the_engine_hears_of_the_exit_late(hosts, tmp_path):
+    data = f"--mount=type=bind,src={tmp_path},dst=/data"
+    script = f"{FLOOD} & sleep 8; touch /data/full; read line </data/end"
+    os.mkfifo(tmp_path / "end")
+    with stalled_collector(hosts.engines["m1"]) as log:
+        create(hosts, "job", script, "--mode=replicated-job", data, *log)
+        wait_until((tmp_path / "full").exists, seconds=150, what="the job does not start")
+        shim = only_process(hosts, "containerd-shim")
+        os.kill(shim, signal.SIGSTOP)
+        try:
+            (tmp_path / "end").write_text("\n")
+            await_task(hosts, "job", "its engine has not noticed")
+        finally:
+            os.kill(shim, signal.SIGCONT)
+        await_task(hosts, "job", "its exit code: the engine is busy with container job.")
+    await_task(hosts, "job", "/Complete")
+
+
 def test_an_update_removes_a_mount_that_hangs(hosts, tmp_path):
     with slow_volume(hosts.engines["m1"], tmp_path, "Mount") as volume:
         create(hosts, "web", SERVER, volume.flag)
@@ -88,8 +112,7 @@ def test_a_service_is_restarted_although_containerd_has_lost_its_exit_code(hosts
     create(hosts, "web", script, "--restart-condition=on-failure", data)
     await_task(hosts, "web", "Running/Running")
     process = hosts.engines["m1"].process_directory(hosts.docker("m1", "ps", "-q"))
-    pids = processes.processes_of(hosts.lab.state, "m1")
-    (containerd,) = (pid for pid in pids if Path(f"/proc/{pid}/comm").read_text() == "containerd\n")
+    containerd = only_process(hosts, "containerd")
     with hosts.engines["m1"].paused():  # It must not subscribe again before the exit.
         os.kill(containerd, signal.SIGKILL)
         (tmp_path / "end").touch()

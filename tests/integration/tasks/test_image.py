@@ -66,6 +66,8 @@ class FakeEngine:
         self.started_at = datetime.now(UTC)
         self.answering = asyncio.Event()
         self.answering.set()
+        self.unlocked = asyncio.Event()  # the container's lock, which an inspection needs
+        self.unlocked.set()
         self.is_stopped = False
         self.events: asyncio.Queue[str] = asyncio.Queue()
         self.past_events: list[str] | None = []  # None makes requests for them fail
@@ -146,8 +148,12 @@ class FakeEngine:
         return web.json_response({}, status=200 if known else 404)
 
     async def list(self, request: web.Request) -> web.Response:
-        name, _, value = json.loads(request.query["filters"])["label"][0].partition("=")
-        is_listed = self.container and self.container["Labels"].get(name) == value
+        filters = json.loads(request.query["filters"])
+        if "id" in filters:
+            is_listed = self.container.get("Id") in filters["id"]
+        else:
+            name, _, value = filters["label"][0].partition("=")
+            is_listed = self.container and self.container["Labels"].get(name) == value
         self.searches += 1
         if not is_listed:
             return web.json_response([])
@@ -180,6 +186,7 @@ class FakeEngine:
         return web.Response(status=204)
 
     async def inspect(self, _: web.Request) -> web.Response:
+        await self.unlocked.wait()
         if self.failing_inspections:
             self.failing_inspections -= 1
             return web.json_response({"message": "too many open files"}, status=500)
@@ -709,6 +716,26 @@ async def test_a_task_is_held_up_if_its_engine_misses_the_end_of_its_process(
         holdup = await next_silence
     assert holdup.has_ended
     assert "its engine has not noticed" in holdup.cause
+
+
+async def test_an_engine_that_gets_stuck_late_on_an_exit_has_not_missed_it(
+    engine, images, monkeypatch
+):
+    monkeypatch.setattr("agent.tasks.silence_watch.MONITORED_NOTICE_SECONDS", 0.001)
+    monkeypatch.setattr("agent.tasks.silence_watch.SEARCH_INTERVAL", 0.01)
+    monkeypatch.setattr("agent.engines.busy.PROBE_SECONDS", 0.5)
+    await started(ImageContainer(images, task()))
+    monkeypatch.setattr(InitProcess, "is_gone", lambda *_: True)
+    watch = SilenceWatch(images, task(), lambda: "c1")
+    assert not await watch.note_run(Path("/"), 0)
+    engine.failing_inspections = 1
+    async with asyncio.timeout(30), contextlib.aclosing(watch.follow(lambda: True)) as silences:
+        await first_silence(silences, is_exit_missed=True)
+        await until(lambda: not engine.failing_inspections)  # The first probe has its answer.
+        engine.unlocked.clear()
+        holdup = await first_silence(silences, is_exit_missed=False)
+    assert holdup.has_ended
+    assert "the engine is busy with container web.1" in holdup.cause
 
 
 async def test_the_exit_of_a_monitored_task_needs_no_periodic_look(engine, images, monkeypatch):
