@@ -172,7 +172,7 @@ def test_the_jobs_run_every_test_that_is_not_for_releases(tmp_path, together):
         assert set(chosen or jobs()) <= set(times.split())
     once = names("short", "hypothesis", "long", "long_distribution")
     again = names("hypothesis", "long_distribution")
-    on_newest_python = ["unit:short", "integration:short", "lab:short"]
+    on_newest_python = ["integration:short", "lab:short"]
     assert ran(tmp_path) == sorted(["demo", "check", *once, *again, *on_newest_python])
 
 
@@ -263,7 +263,7 @@ def test_an_unknown_job_is_refused(tmp_path):
         ("check", "check", "distribution"),
         ("demo", "fresh", "check"),
         ("unit:short", "fresh", "check"),
-        ("unit:short", "newest-python", "check"),
+        ("integration:short", "newest-python", "check"),
         ("lab:long_distribution", "distribution", "check"),
         ("lab:long", "lab", "simulations"),
         ("sim:long", "simulations", "lab"),
