@@ -28,11 +28,8 @@ from swarmctl.lab.engine import BUSYBOX, installed_version
 
 pytestmark = [pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(900)]
 
-CI_SEED = 1
-"""A swarm of one host that has most habits."""
-RELEASE_SEEDS = (0, 4, 8, 10, 11, 14, 15, 18, 25, 27)
-"""With ``CI_SEED``, these make every choice that the first 30 seeds make."""
-SEEDS = [CI_SEED, *(pytest.param(seed, marks=pytest.mark.release) for seed in RELEASE_SEEDS)]
+SEEDS = (0, 1, 4, 8, 10, 11, 14, 15, 18, 25, 27)
+"""These make every choice that the first 30 seeds make."""
 CONTROL_SEEDS = (14, 29)
 """These have all habits between them."""
 
@@ -46,7 +43,7 @@ ls -A "$0" "$1"; swarm info --format {{.Swarm}}
 
 
 def test_the_seeds_make_every_choice():
-    designs = [draw(seed) for seed in (CI_SEED, *RELEASE_SEEDS)]
+    designs = [draw(seed) for seed in SEEDS]
     assert {design.obstacle for design in designs} == {"", *random_swarm.OBSTACLES}
     migrated = repr([design for design in designs if not design.obstacle])
     kinds = ("LANS", "ROUTES", "INIT_FLAGS", "SUBNETS", "NETWORK_FLAGS", "SERVICE_FLAGS", "HABITS")
@@ -54,6 +51,7 @@ def test_the_seeds_make_every_choice():
     assert [each for each in choices if not all(word in migrated for word in each.split())] == []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_swarm_is_refused_unchanged_or_works_afterwards(seed, tmp_path):
     design = draw(seed)

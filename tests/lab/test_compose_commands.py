@@ -148,6 +148,7 @@ class Project:
         ]
 
 
+@pytest.mark.release
 def test_a_week_has_the_same_results_as_under_compose(docker_cluster, tmp_path):
     engine = f"DOCKER_HOST=unix://{docker_cluster.engines['m1'].socket}"
     theirs = Project(docker_cluster, tmp_path / "theirs", WEEK, f"{engine} docker-compose")

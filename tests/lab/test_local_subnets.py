@@ -150,7 +150,9 @@ def ingress_in_bridge(hosts: Engines, app: str) -> None:
     docker(hosts, "m1", *create, "--subnet", str(bridge), "ingress")
 
 
-@pytest.mark.parametrize("cause", [bridge_in_ingress, ingress_in_bridge])
+@pytest.mark.parametrize(
+    "cause", [pytest.param(bridge_in_ingress, marks=pytest.mark.release), ingress_in_bridge]
+)
 def test_an_overlap_is_explained_and_its_remedy_works(hosts: Engines, cause, request) -> None:
     app = cause.__name__
     docker(hosts, "m1", "network", "create", "-d", "overlay", app)

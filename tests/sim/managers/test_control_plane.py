@@ -265,11 +265,11 @@ _FAULTS_OF_0_8 = [
 ]
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("commit", "compat", "faults"),
     [
-        pytest.param(V0_7, "compat_0_7", _FAULTS_OF_0_7, id="0.7", marks=pytest.mark.release),
+        pytest.param(V0_7, "compat_0_7", _FAULTS_OF_0_7, id="0.7"),
         pytest.param(V0_8, "compat_0_8", _FAULTS_OF_0_8, id="0.8"),
     ],
 )

@@ -121,6 +121,11 @@ def test_the_rules_hold_while_the_store_changes_during_each_plan(monkeypatch):
         scenario.simulate(seed)
 
 
+def slow_to_find(*values):
+    """Leave a bug that shows only after many seeds to the release tests."""
+    return pytest.param(*values, marks=pytest.mark.release)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "rule"),
@@ -141,8 +146,8 @@ def test_the_rules_hold_while_the_store_changes_during_each_plan(monkeypatch):
         (schedules, "next_run", lambda _, after: after, "a run is early or repeated"),
         (Residency, "may_linger", lambda *_: False, moves.OUTAGE),
         (Lingering, "spare_last_task", lambda *_: None, moves.OUTAGE),
-        (lingering, "_retry_time", lambda *_: 0, moves.ENDLESS),
-        (upkeep.Upkeep, "_has_own_outcome", lambda *_: False, exits.REPEATED),
+        slow_to_find(lingering, "_retry_time", lambda *_: 0, moves.ENDLESS),
+        slow_to_find(upkeep.Upkeep, "_has_own_outcome", lambda *_: False, exits.REPEATED),
         (file_versions, "unused", lambda _, ids: set(ids), "deleted while it is needed"),
         (task_reaper, "unused", lambda *_: set(), "old content is never deleted"),
     ],
@@ -160,7 +165,9 @@ def test_the_checks_find_a_bug(owner, name, bug, rule):
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "rule"),
     [
-        (Returns, "observe", lambda _, node: node.meta.updated_at, "an update never ends"),
+        slow_to_find(
+            Returns, "observe", lambda _, node: node.meta.updated_at, "an update never ends"
+        ),
         (rolling, "awaited_node", lambda *_: None, f"{waits.SILENT}|{waits.UNTRUE}"),
         (rolling.Roller, "is_postponed", lambda *_: False, waits.UNTRUE),
     ],
