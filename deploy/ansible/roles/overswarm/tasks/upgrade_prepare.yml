@@ -43,12 +43,14 @@
   ansible.builtin.set_fact:
     overswarm_heartbeat: "{{ overswarm_swarm.json.Spec.Dispatcher.HeartbeatPeriod | default(5000000000, true) }}"
 
+# Not group_by, which adds the hosts in the order in which their workers end.
 - name: Start with the managers that do not lead, so that there is only one election
-  ansible.builtin.group_by: {key: overswarm_first}
+  ansible.builtin.add_host: {name: "{{ item }}", groups: overswarm_first}
+  loop: "{{ groups.managers }}"
   changed_when: false
-  when:
-    - overswarm_role == 'manager'
-    - groups.managers | length == 1 or not (overswarm_answer.stdout | from_json)[0].ManagerStatus.get('Leader')
+  when: >-
+    groups.managers | length == 1
+    or not (hostvars[item].overswarm_answer.stdout | from_json)[0].ManagerStatus.get('Leader')
 
 - name: Take a backup
   when:
