@@ -21,6 +21,9 @@ from swarmctl.cli.services.compat_rollout import read_guess
 _ROUTINE: Final = frozenset({WaitCause.SCHEDULER, WaitCause.TURN, WaitCause.SCHEDULE})
 """Waits that are not worth a line of progress."""
 
+_REPLACEMENTS: Final = frozenset({RolloutKind.UPDATE, RolloutKind.ROLLBACK, RolloutKind.RESTART})
+"""Changes during which the old tasks do not count as ready, although they may still serve."""
+
 
 def read_rollout(api: Api, service_id: str) -> RolloutReport:
     """Return the report on a service. Raise NotFoundError if it does not exist."""
@@ -58,7 +61,8 @@ def describe_progress(report: RolloutReport) -> str:
     verb = "completed" if report.is_job else "running"
     if report.finished:
         verb += " or finished"
-    text = f"{report.ready} of {report.wanted} tasks {verb}"
+    is_replacing = report.phase is RolloutPhase.UPDATING and report.kind in _REPLACEMENTS
+    text = f"{report.ready} of {report.wanted} {'new tasks' if is_replacing else 'tasks'} {verb}"
     if details:
         text += f" ({'; '.join(details)})"
     return ENGINE_WARNING.join((text, *report.warnings))

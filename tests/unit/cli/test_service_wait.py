@@ -121,8 +121,24 @@ def test_the_progress_names_what_holds_up_an_update(world, read):
     world.impair("n2")
     deploy(world, world.spec("web", "global"))
     world.run(30)
-    text = "2 of 3 tasks running (waiting for node n2: its address is gone)"
+    text = "2 of 3 new tasks running (waiting for node n2: its address is gone)"
     assert describe_progress(read()) == text
+
+
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_the_progress_of_an_update_counts_new_tasks(world, read, wait, is_rollback):
+    deploy(world, world.spec("web", replicas=2, start_first=True))
+    if is_rollback:
+        deploy(world, world.spec("web", replicas=2, start_first=True))
+    assert wait()
+    world.agents.cut_off.update(node.id for node in world.store.view.nodes)
+    if is_rollback:
+        world.write(lambda tx: roll_back_service(tx, tx.services.resolve("web")))
+        world.run(2)
+    else:
+        deploy(world, world.spec("web", replicas=2, start_first=True))
+    assert len(running(world)) == 2
+    assert describe_progress(read()).startswith("0 of 2 new tasks running")
 
 
 def test_the_progress_shows_a_download_and_each_warning_once(world, read):
