@@ -27,11 +27,14 @@ class DaemonUnreachableError(UnavailableError):
         if os.access(path, os.F_OK) and not os.access(path, os.R_OK | os.W_OK):
             return cls(f"permission denied on the daemon's socket {path}: {_how_to_access(path)}")
         text = f"cannot connect to the Swarm daemon at unix://{path}. Is 'swarm daemon' running?"
-        if path == f"{RUN_DIR}/{DAEMON_SOCKET}" and os.access(SYSTEMD_MARKER, os.F_OK):
-            text += " Start it with 'systemctl start swarm'"
-        elif path == f"{RUN_DIR}/{DAEMON_SOCKET}" and not os.access(RUN_DIR, os.F_OK):
-            text += f" For a swarm elsewhere, set {SWARM_HOST}=ssh://USER@HOST"
-        return cls(text)
+        if path != f"{RUN_DIR}/{DAEMON_SOCKET}":
+            return cls(text)
+        advice = []
+        if os.access(SYSTEMD_MARKER, os.F_OK):
+            advice.append("Start it with 'systemctl start swarm'")
+        if not os.access(RUN_DIR, os.F_OK):
+            advice.append(f"For a swarm elsewhere, set {SWARM_HOST}=ssh://USER@HOST")
+        return cls(f"{text} {'. '.join(advice)}".rstrip())
 
 
 def socket_path(host: str | None = None) -> str:
