@@ -88,7 +88,7 @@ def describe_health(service: StackService, cluster: ClusterState, *, image_has_c
 
 
 def _describe_fallback(cluster: ClusterState) -> str:
-    note = "until a task is healthy, other containers reach the starting ones"
+    note = "while no task is healthy, other containers reach the starting ones"
     if older := {node.id for node in cluster.nodes.values() if lacks(node, Feature.FALLBACK)}:
         note += f", but not on or from {cluster.hostnames(older)} (Docker or an older release)"
     return note
