@@ -31,6 +31,7 @@ from swarm.linux.netns import in_netns
 
 pytestmark = pytest.mark.netns
 
+IPV6_RECVERR = 25
 SPI = b"\x80abc"
 STATEFUL = """table inet site {
   chain input { type filter hook input priority 0; policy drop
@@ -209,8 +210,15 @@ def test_the_namespace_learns_the_mtu_of_the_hosts_route(pair, v6):
     site = pair(v6=v6)
     site.one.sh(f"ip route add {site.two.vtep} dev eth0 mtu 1400")
     eventually(site.passes, True)
-    site.passes(size=1420, seconds=0.01)  # while the verdict on the small packet is cached
-    eventually(lambda: "mtu 1400" in site.one.in_ipsec(f"ip route get {site.two.vtep}"), True)
+    with in_netns(site.one.ipsec):
+        listener = socket.socket(site.sockets[0].family, socket.SOCK_RAW, socket.IPPROTO_UDP)
+    with listener:
+        # Some kernels act on an ICMP error about UDP only if a socket accepts it.
+        if v6:
+            listener.setsockopt(socket.IPPROTO_IPV6, IPV6_RECVERR, 1)
+        site.passes(size=1420, seconds=0.01)  # while the verdict on the small packet is cached
+        route = f"ip route get {site.two.vtep}"
+        eventually(lambda: "mtu 1400" in site.one.in_ipsec(route), True)
     assert site.passes(size=1420, seconds=5)
 
 
