@@ -9,6 +9,9 @@ die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
 [ "$(uname -m)" = x86_64 ] || die "the kernel tests emulate an x86_64 machine, and this one is $(uname -m)"
 bash "$(dirname "${BASH_SOURCE[0]}")/../packages.sh" kernel >&2
+mkdir -p "$(dirname "$cache")"
+exec 9> "$cache.lock"
+flock 9
 if [ ! -e "$cache/ready" ]; then
   rm -rf "$cache"
   mkdir -p "$cache/package/lists/partial" "$cache/root"

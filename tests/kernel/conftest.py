@@ -106,6 +106,8 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: Any) -> Any:
         getattr(collector.module, "KERNEL_RELEASE", ""),
         getattr(collector.module, "KERNEL_OPTIONS", ()),
     )
+    if item.guest != Guest():  # A second worker runs these beside the main guest.
+        item.add_marker(pytest.mark.xdist_group("other-guests"))
     fixtures = inspect.signature(obj).parameters
     item.commits = tuple(RELEASES[fixture] for fixture in fixtures if fixture in RELEASES)
     item.add_marker(pytest.mark.kernel)
