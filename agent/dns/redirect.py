@@ -17,9 +17,10 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any, Final
 
+from agent.linux import conntrack
 from agent.linux.descriptors import lifted
 from agent.linux.rtnetlink import LOOPBACK, loopback_up
 from agent.linux.subscription import attach_filter
@@ -37,6 +38,7 @@ RECEIVE_BUFFER: Final = 1 << 20
 """Receive buffer size in bytes, for queries that arrive while the event loop is busy."""
 
 _TABLE: Final = "ip overswarm_dns"
+_DNS_PORT: Final = 53
 _ANY_PORT: Final = 1
 _MARK: Final = 0x6F76646E
 """Packet mark of the queries that are forwarded from inside a container."""
@@ -91,6 +93,8 @@ def open_sockets(
                     nft.run("\n".join(change_commands(None, table, {}, {})))
                 elif ports != bound or not _is_intact(listing, others):
                     nft.run("\n".join(replace_commands(table, {})))
+                if ports != bound:
+                    _forget_clients(others)
         except (NftablesError, OSError) as error:
             raise HostError(f"cannot answer at {ADDRESS}:53 in {netns}: {error}") from error
         cleanup.pop_all()
@@ -132,6 +136,24 @@ def remove(netns: str) -> None:
     """
     with in_netns(netns), Nftables() as nft:
         nft.run("\n".join(delete_commands(_TABLE)))
+        _forget_clients()
+
+
+def _forget_clients(others: Iterable[str] = ()) -> None:
+    """Delete the conntrack entries of UDP queries that lead to ADDRESS or to ``others``.
+
+    Only a client's first query traverses the NAT rules. One that keeps its socket, as nginx does,
+    would go on asking the previous server, even if that is closed.
+    """
+    servers = {socket.inet_aton(address) for address in (ADDRESS, *others)}
+
+    def is_stale(entry: conntrack.Connection) -> bool:
+        is_query = (entry.protocol, entry.port) == (socket.IPPROTO_UDP, _DNS_PORT)
+        return is_query and entry.backend.packed in servers
+
+    with suppress(HostError):  # The check of the kernel reports that conntrack netlink is missing.
+        if stale := list(filter(is_stale, conntrack.find(servers))):
+            conntrack.delete(stale)
 
 
 def _table(udp: int, tcp: int, others: Iterable[str]) -> Table:

@@ -34,9 +34,10 @@ from agent.dns.names import NameRecord, NameTable
 from agent.dns.service import DnsService
 from agent.keeper import keeper
 from agent.keeper.protocol import DNS, Held
+from agent.linux import conntrack
 from agent.linux.descriptors import FIRST_HIGH
 from agent.linux.rtnetlink import loopback_up
-from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
+from swarm.errors import HostError, InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
 
@@ -199,27 +200,105 @@ async def test_a_container_can_run_its_own_server_on_port_53(
             assert texts(await ask(netns, "db", tcp=True)) == ["10.0.1.9"]
 
 
-async def test_clients_with_an_open_socket_survive_a_restart(netns: str) -> None:
-    def client() -> socket.socket:
+def open_client(netns, server="127.0.0.11"):
+    """Return a socket that sends all its queries from one port, as nginx's resolver does."""
+    with in_netns(netns):
         made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        made.settimeout(5)
-        made.connect(("127.0.0.11", 53))
-        return made
+    made.settimeout(5)
+    made.connect((server, 53))
+    return made
 
-    query = dns.message.make_query("db", "A")
+
+async def ask_for_db(client):
+    client.send(dns.message.make_query("db", "A").to_wire())
+    return texts(dns.message.from_wire(await asyncio.to_thread(client.recv, 512)))
+
+
+async def test_clients_with_an_open_socket_survive_a_restart(netns: str) -> None:
     async with running() as service:
         await service.serve("c1", netns, networks=("n1",))
         before = ports(netns)
-        resolver = await inside(netns, client)
-        resolver.send(query.to_wire())
-        assert texts(dns.message.from_wire(await asyncio.to_thread(resolver.recv, 512)))
+        resolver = open_client(netns)
+        assert await ask_for_db(resolver) == ["10.0.1.9"]
     with resolver:
         async with running() as service:
             await service.serve("c1", netns, networks=("n2",))
             assert ports(netns) == before
-            resolver.send(query.to_wire())
-            reply = dns.message.from_wire(await asyncio.to_thread(resolver.recv, 512))
-            assert texts(reply) == ["10.0.2.9"]
+            assert await ask_for_db(resolver) == ["10.0.2.9"]
+
+
+@pytest.mark.parametrize("address", ["127.0.0.11", "127.0.0.53"])
+async def test_an_open_socket_follows_a_container_that_leaves_and_returns(netns, address):
+    with in_netns(netns), Nftables() as nft:
+        loopback_up()
+        engine = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        engine.settimeout(5)
+        engine.bind(("127.0.0.11", 5353))
+        nft.run(
+            "table ip engine { chain output { type nat hook output priority -100; "
+            "udp dport 53 dnat to 127.0.0.11:5353; }; }"
+        )
+    with engine, open_client(netns, address) as resolver:
+        async with running() as service:
+            for network, answer in (("n1", "10.0.1.9"), ("n2", "10.0.2.9")):
+                resolver.send(b"for the engine")
+                assert engine.recv(100) == b"for the engine"
+                await service.serve("c1", netns, networks=(network,), replaces=("127.0.0.53",))
+                assert await ask_for_db(resolver) == [answer]
+                await service.stop("c1")
+
+
+async def test_an_open_socket_follows_a_server_that_has_lost_its_port(netns):
+    async with running() as service:
+        await service.serve("c1", netns, networks=("n1",))
+        resolver = open_client(netns)
+        assert await ask_for_db(resolver) == ["10.0.1.9"]
+    with resolver, await inside(netns, lambda: socket.socket(type=socket.SOCK_DGRAM)) as taker:
+        taker.bind(("127.0.0.11", ports(netns)[0]))
+        async with running() as service:
+            await service.serve("c1", netns, networks=("n2",))
+            assert await ask_for_db(resolver) == ["10.0.2.9"]
+
+
+def test_only_a_change_of_the_redirect_forgets_clients_and_only_those_of_its_servers(netns):
+    def tracked():
+        entries = conntrack.find([socket.inet_aton("127.0.0.1")])
+        return {(it.protocol, socket.inet_ntoa(it.destination), it.port) for it in entries}
+
+    queries = {(17, "127.0.0.11", 53), (17, "127.0.0.53", 53)}
+    others = {(17, "127.0.0.11", 54), (17, "127.0.0.12", 53), (6, "127.0.0.11", 53)}
+
+    def send():
+        for protocol, address, port in queries | others:
+            kind = socket.SOCK_DGRAM if protocol == 17 else socket.SOCK_STREAM
+            with socket.socket(type=kind) as client:
+                client.bind(("127.0.0.1", 0))
+                client.connect((address, port))
+                client.send(b"x")
+
+    with in_netns(netns), Nftables() as nft:
+        loopback_up()
+        # The kernel tracks connections only while a rule needs that.
+        nft.run("table ip own { chain c { type filter hook output priority 0; ct mark 1; }; }")
+        with socket.create_server(("127.0.0.11", 53)):
+            send()
+        assert tracked() == queries | others
+        udp, tcp, _ = redirect.open_sockets(netns, ["127.0.0.53"])
+        with udp, tcp:
+            assert tracked() == others
+            tcp.listen()
+            send()
+            redirect.open_sockets(netns, ["127.0.0.53"], (udp, tcp))
+            assert tracked() == queries | others
+            redirect.remove(netns)
+            assert tracked() == others
+
+
+async def test_a_kernel_without_conntrack_netlink_still_gets_a_server(netns):
+    with mock.patch.object(conntrack, "find", side_effect=HostError("not supported")):
+        async with running() as service:
+            await service.serve("c1", netns, networks=("n1",))
+            assert texts(await ask(netns, "db")) == ["10.0.1.9"]
 
 
 @pytest.mark.parametrize("is_intact", [True, False])
