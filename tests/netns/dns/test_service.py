@@ -262,7 +262,7 @@ async def test_an_open_socket_follows_a_server_that_has_lost_its_port(netns):
 
 def test_only_a_change_of_the_redirect_forgets_clients_and_only_those_of_its_servers(netns):
     def tracked():
-        entries = conntrack.find([socket.inet_aton("127.0.0.1")])
+        entries = conntrack.find([socket.inet_aton("127.0.0.11")])
         return {(it.protocol, socket.inet_ntoa(it.destination), it.port) for it in entries}
 
     queries = {(17, "127.0.0.11", 53), (17, "127.0.0.53", 53)}
@@ -272,7 +272,7 @@ def test_only_a_change_of_the_redirect_forgets_clients_and_only_those_of_its_ser
         for protocol, address, port in queries | others:
             kind = socket.SOCK_DGRAM if protocol == 17 else socket.SOCK_STREAM
             with socket.socket(type=kind) as client:
-                client.bind(("127.0.0.1", 0))
+                client.bind(("127.0.0.11", 0))  # So every entry contains a server's address.
                 client.connect((address, port))
                 client.send(b"x")
 
