@@ -27,6 +27,7 @@ from swarm.settings import (
     network_options,
     policy,
     port_moves,
+    shared_mounts,
 )
 from swarm.settings.label_values import boolean_of, parse_boolean, parse_duration
 from swarm.settings.one_off import ONE_OFF_LABEL
@@ -149,6 +150,13 @@ LABELS: Final = (
         values="boolean",
         meaning="keeps each slot on the node that has its data; `false` lets it move",
         for_scheduler=True,
+    ),
+    Label(
+        key=shared_mounts.SHARED_MOUNTS_LABEL,
+        parse=shared_mounts.parse_targets,
+        change=Change.AT_ONCE,
+        values="`TARGET, ...`",
+        meaning="the mounts that several writers may use, by their paths in the container",
     ),
     Label(
         key=contract.SCHEDULE_LABEL,
