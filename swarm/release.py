@@ -14,7 +14,7 @@ import re
 
 from swarm.errors import PreconditionError
 
-VERSION = "0.13.0"
+VERSION = "0.14.0"
 """The version of Overswarm, from which the package metadata is generated.
 
 Reading it from that metadata instead would cost every process 1 MiB.

@@ -5,14 +5,21 @@ from __future__ import annotations
 import pytest
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
-from support.lab.releases import V0_8, V0_9, V0_10, V0_11, V0_12, Release, downgrade, upgrade
+from support.lab.releases import V0_8, V0_9, V0_10, V0_11, V0_12, V0_13, Release, downgrade, upgrade
 from support.waiting import eventually
 
 from swarm.release import VERSION
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.release, pytest.mark.timeout(900)]
 
-WAY_BACK = {"0.12.0": V0_12, "0.11.0": V0_11, "0.10.0": V0_10, "0.9.0": V0_9, "0.8.0": V0_8}
+WAY_BACK = {
+    "0.13.0": V0_13,
+    "0.12.0": V0_12,
+    "0.11.0": V0_11,
+    "0.10.0": V0_10,
+    "0.9.0": V0_9,
+    "0.8.0": V0_8,
+}
 
 
 def test_a_sole_manager_goes_back_in_single_steps_and_forward_in_one(tmp_path):
@@ -30,8 +37,8 @@ def test_a_sole_manager_goes_back_in_single_steps_and_forward_in_one(tmp_path):
             eventually(nodes, lambda result: result.stdout.split() == [manager, worker])
             assert network_id in swarm("m1", "network", "inspect", "blue")
 
-        downgrade(lab, "m1", releases["0.11.0"])
-        refusal = f"manager m1 has Overswarm {VERSION}, which does not work with 0.11.0"
+        downgrade(lab, "m1", releases["0.12.0"])
+        refusal = f"manager m1 has Overswarm {VERSION}, which does not work with 0.12.0"
         eventually(nodes, lambda result: refusal in result.stderr)
         upgrade(lab, "m1")
         await_versions(VERSION, VERSION)

@@ -6,12 +6,14 @@ record a release, add it to ``RELEASES`` and run its first test with ``RECORD=VE
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import re
 import shlex
 from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from support.lab.labs import clean_lab
@@ -27,6 +29,7 @@ from support.lab.releases import (
     V0_10,
     V0_11,
     V0_12,
+    V0_13,
     Release,
 )
 from support.waiting import eventually
@@ -45,6 +48,7 @@ RELEASES = {
     "0.10": V0_10,
     "0.11": V0_11,
     "0.12": V0_12,
+    "0.13": V0_13,
 }
 RECORD = os.environ.get("RECORD", "")
 OUTPUTS = Path(__file__).with_name("outputs")
@@ -183,10 +187,21 @@ def swarm(tmp_path_factory):
         yield run
 
 
+@pytest.fixture(scope="module")
+def output_in(swarm):
+    """Returns what the commands print with a value of ``SWARM_OUTPUT``, and runs them only once."""
+
+    @functools.cache
+    def output(form):
+        with patch.dict(os.environ, SWARM_OUTPUT=form):
+            return list(observe(swarm))
+
+    return output
+
+
 @pytest.mark.parametrize("version", [RECORD] if RECORD else RELEASES)
-def test_values_and_exit_codes(swarm, version, monkeypatch):
-    monkeypatch.setenv("SWARM_OUTPUT", "0.2" if version == "0.2" else "")
-    observed, recorded = list(observe(swarm)), OUTPUTS / f"{version}.txt"
+def test_values_and_exit_codes(output_in, version):
+    observed, recorded = output_in("0.2" if version == "0.2" else ""), OUTPUTS / f"{version}.txt"
     if RECORD:
         recorded.write_text("".join(f"{line}\n" for line in observed))
     values = dict(line.partition(" = ")[::2] for line in observed)

@@ -27,6 +27,7 @@ from support.lab.releases import (
     V0_9,
     V0_10,
     V0_11,
+    V0_12,
     Release,
     source_of,
     upgrade,
@@ -49,10 +50,11 @@ LOG_FORMATS = {
     V0_9: 4,
     V0_10: 4,
     V0_11: 4,
+    V0_12: 4,
     LAST: 4,
 }
 """The highest log format that the tests make each release write."""
-EARLIER = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11)
+EARLIER = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12)
 """The releases before the last one that have backups."""
 NO_NEW_FORMAT = (V0_6, V0_9, V0_10)
 """These store the same formats as the releases before them."""

@@ -43,7 +43,7 @@ LAST = (
 )
 """These start gRPC's threads in pytest, which the other tests fork."""
 RELEASES = {
-    "previous_release": releases.LAST,
+    "release_0_12": releases.V0_12,
     "release_0_11": releases.V0_11,
     "release_without_encrypted_cache": releases.V0_7,
     "release_without_esp_in_udp": releases.V0_3,
@@ -306,9 +306,9 @@ def network() -> Any:
 
 
 @pytest.fixture
-def previous_release(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
-    """The latest release, which was prepared outside the guest."""
-    return _unpack(releases.LAST, tmp_path_factory.mktemp("release"))
+def release_0_12(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
+    """Release 0.12.0, the last one that encrypts in the host's namespace."""
+    return _unpack(releases.V0_12, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture

@@ -265,7 +265,7 @@ def reboot(lab, host):
 
 @pytest.mark.release
 def test_a_cluster_with_an_engine_upgrades_and_goes_back(
-    lab, release_without_esp_in_udp, release_0_11, previous_release, tmp_path
+    lab, release_without_esp_in_udp, release_0_11, release_0_12, tmp_path
 ):
     require_engine()
     prepare_kernel()
@@ -292,7 +292,7 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(
         site.transfer("d1", "w1")
         exhaust_dockers_format(site)
         show("going back")
-        restore(site, "w1", previous_release)
+        restore(site, "w1", release_0_12)
         go_back(site, "w1", release_without_esp_in_udp, through=release_0_11)
         site.await_format(*PAIR, in_udp=False)
         site.await_connection()
@@ -303,8 +303,8 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(
 
 
 @pytest.mark.release
-def test_the_last_release_is_upgraded_without_loss_and_restored(lab, previous_release):
-    with previous_release.daemons():
+def test_release_0_12_is_upgraded_without_loss_and_restored(lab, release_0_12):
+    with release_0_12.daemons():
         lab.build(PAIR)
     site = connect(lab)
     with site.connections(PAIR) as use_connection:
@@ -315,14 +315,14 @@ def test_the_last_release_is_upgraded_without_loss_and_restored(lab, previous_re
                 site.rotate_keys()
                 use_connection()
                 eventually(partial(site.sh, host, LEFT_ON_HOST), "", seconds=SECONDS)
-        restore(site, "w1", previous_release)
+        restore(site, "w1", release_0_12)
         site.rotate_keys()
         use_connection()
 
 
 @pytest.mark.release
 def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
-    lab, release_without_encrypted_cache, release_0_11, previous_release
+    lab, release_without_encrypted_cache, release_0_11, release_0_12
 ):
     """Each combination of releases negotiates new keys, also after a downgrade.
 
@@ -351,7 +351,7 @@ def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
             eventually(partial(fast_path, "w1"), bool, seconds=SECONDS)
         lab.await_ready("m1", 2)
         assert site.is_cached(talk, "w1")
-        restore(site, "w1", previous_release)
+        restore(site, "w1", release_0_12)
         with site.without_loss(), chatting(talk):
             go_back(site, "w1", release_without_encrypted_cache, through=release_0_11)
             lab.await_ready("m1", 2)

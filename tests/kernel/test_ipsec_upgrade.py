@@ -195,8 +195,8 @@ def check_upgrade(site):
     return new
 
 
-def test_no_step_loses_leaks_or_admits_a_packet(world, network, previous_release, monkeypatch):
-    check_upgrade(Upgrade(world, network, previous_release, monkeypatch))
+def test_no_step_loses_leaks_or_admits_a_packet(world, network, release_0_12, monkeypatch):
+    check_upgrade(Upgrade(world, network, release_0_12, monkeypatch))
 
 
 @pytest.mark.release
@@ -205,8 +205,8 @@ def test_no_step_loses_leaks_or_admits_a_packet(world, network, previous_release
     [{"in_udp": False}, {"v6": True}, {"in_udp": False, "v6": True}, {"l2": True}],
     ids=str,
 )
-def test_other_formats_and_networks(world, network, previous_release, monkeypatch, options):
-    site = Upgrade(world, network, previous_release, monkeypatch, **options)
+def test_other_formats_and_networks(world, network, release_0_12, monkeypatch, options):
+    site = Upgrade(world, network, release_0_12, monkeypatch, **options)
     check_upgrade(site)
     other = site.stop_release(site.two)
     site.start(other)
@@ -214,10 +214,8 @@ def test_other_formats_and_networks(world, network, previous_release, monkeypatc
 
 
 @pytest.mark.release
-def test_the_host_encrypts_while_a_peers_daemon_is_down(
-    world, network, previous_release, monkeypatch
-):
-    site = Upgrade(world, network, previous_release, monkeypatch)
+def test_the_host_encrypts_while_a_peers_daemon_is_down(world, network, release_0_12, monkeypatch):
+    site = Upgrade(world, network, release_0_12, monkeypatch)
     one, two = site.stop_release(site.one), site.stop_release(site.two)
     site.start(one)
     assert one.plane.check().drift == 0
@@ -246,9 +244,9 @@ def _reconcile(node, wanted):
 
 
 @pytest.mark.release
-def test_a_takeover_that_is_killed_continues(world, network, previous_release, monkeypatch):
+def test_a_takeover_that_is_killed_continues(world, network, release_0_12, monkeypatch):
     """Each process makes one more change than the one before it, and is then killed."""
-    site = Upgrade(world, network, previous_release, monkeypatch)
+    site = Upgrade(world, network, release_0_12, monkeypatch)
     node = site.stop_release(site.one)
     with ExitStack() as stack:
         for last in range(1, 40):

@@ -1,13 +1,10 @@
-"""The audit log names users over SSH, which managers of an earlier release tolerate."""
+"""The audit log names users over SSH."""
 
 from __future__ import annotations
 
 import json
 
 import pytest
-from support.lab.labs import clean_lab
-from support.lab.majority import leader_of
-from support.lab.releases import V0_12, Release, upgrade
 from support.ssh.labs import LOGIN, ssh_lab
 from support.waiting import eventually
 
@@ -49,18 +46,3 @@ def test_people_who_share_a_login_have_their_own_names():
                 f"delete service {own}_",
             ):
                 eventually(lambda change=change: users_of(lab, change), [name])
-
-
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("upgraded", ["m1", "m2"])
-def test_an_earlier_release_ignores_the_name(upgraded, tmp_path):
-    release = Release.extract(V0_12, tmp_path / "release")
-    with clean_lab("whom") as lab:
-        with release.daemons():
-            lab.build(["m1", "m2"])
-        upgrade(lab, upgraded)
-        lab.form(["m1", "m2"])
-        assert leader_of(lab, "m1") == "m1"
-        done = lab.run("m2", "env", "SUDO_USER=ann", "swarm", "network", "create", "blue")
-        assert done.returncode == 0, done.stderr
-        eventually(lambda: users_of(lab, "create network blue"), [None])

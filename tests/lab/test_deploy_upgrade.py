@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
-from support.lab.majority import await_managers, leader_of
-from support.lab.releases import LAST, V0_5, V0_6, V0_12, Release, downgrade, upgrade
+from support.lab.releases import LAST, V0_5, V0_6, V0_12, V0_13, Release, downgrade, upgrade
 from support.waiting import eventually
 
 from swarmctl.lab.engine import IMAGE, destroy_engines, start_engines
@@ -105,6 +104,7 @@ services:
       update_config: {{monitor: 1s}}
       placement: {{constraints: [node.hostname == m1]}}
 """
+VERSIONS = ("swarm", "node", "ls", "--format={{.OverswarmVersion}}")
 UNRECORDED = "this deployment is not recorded as a release"
 
 
@@ -163,54 +163,12 @@ def test_releases_begin_with_the_running_state_and_do_not_prevent_a_downgrade(tm
             assert "rolled back to release 3." in blog.run("swarm compose rollback")
 
             tasks = blog.tasks()
+            downgrade(lab, "m1", Release.extract(V0_13, tmp_path / V0_13))
+            eventually(lambda: lab.run("m1", *VERSIONS).stdout, "0.13.0\n")
             downgrade(lab, "m1", release)
             lab.await_ready("m1", 1)
             assert "keep" in release.swarm(lab, "m1", "deploy", "--file", str(blog.file))
             assert release.swarm(lab, "m1", "secret", "ls", "-q") == ""
             assert blog.tasks() == tasks
-        finally:
-            destroy_engines(engines.values())
-
-
-@pytest.mark.timeout(900)
-def test_a_deployment_beside_an_older_manager_says_that_it_is_not_recorded(tmp_path):
-    release = Release.extract(V0_12, tmp_path / V0_12)
-    with engine_lab("unrec") as lab:
-        with release.daemons():
-            lab.build(["m1", "m2", "m3"])
-        upgrade(lab, "m1")
-        engines = start_engines(lab, ("m1",))
-        blog = Blog(lab, tmp_path)
-
-        def deploy_unrecorded(number):
-            for _ in "changed", "unchanged":
-                assert UNRECORDED in blog.run(f"RELEASE={number} swarm deploy")
-            assert blog.served() == str(number)
-            for command in "releases", "rollback":
-                assert "upgrade all managers" in blog.run(f"swarm compose {command}", status=1)
-
-        try:
-            lab.form(["m2", "m1", "m3"])
-            await_managers(lab, "m1", 3)
-            assert leader_of(lab, "m1") == "m2"
-            deploy_unrecorded(1)
-
-            for host in "m3", "m2":
-                blog.run(f"swarm node demote {host}")
-            await_managers(lab, "m1", 1)
-            blog.run("RELEASE=2 swarm deploy")
-            assert blog.outcomes() == ["succeeded", "adopted"]
-
-            blog.run("swarm node promote m3")
-            await_managers(lab, "m1", 2)
-            assert leader_of(lab, "m1") == "m1"
-            deploy_unrecorded(3)
-
-            # The records have missed a version, which a rollback must not skip.
-            blog.run("swarm node demote m3")
-            await_managers(lab, "m1", 1)
-            blog.run("RELEASE=3 swarm deploy")
-            blog.run("RELEASE=4 START=false swarm deploy --rollback-on-failure", status=1)
-            assert blog.served() == "3"
         finally:
             destroy_engines(engines.values())

@@ -256,7 +256,12 @@ def test_bridges_stay_closed_while_the_daemon_and_the_engine_restart(site):
 @pytest.mark.release
 @pytest.mark.distribution
 def test_an_upgrade_closes_the_bridges_and_keeps_allowed_connections(tmp_path):
-    commits = {"0.12.0": releases.V0_12, "0.11.0": releases.V0_11, "0.10.0": releases.V0_10}
+    commits = {
+        "0.13.0": releases.V0_13,
+        "0.12.0": releases.V0_12,
+        "0.11.0": releases.V0_11,
+        "0.10.0": releases.V0_10,
+    }
     way_back = {
         version: releases.Release.extract(commit, tmp_path / version)
         for version, commit in commits.items()

@@ -25,6 +25,7 @@ _CURRENT: Final = (
     "0.11",
     "0.12",
     "0.13",
+    "0.14",
 )
 _PROTOCOLS: Final = ("tcp", "udp", "sctp")
 

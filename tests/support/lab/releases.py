@@ -34,7 +34,8 @@ V0_9 = "1ed5234f"
 V0_10 = "148a983b"
 V0_11 = "f2215ad6"
 V0_12 = "2896ed31"
-LAST = V0_12
+V0_13 = "2cfb66c5"
+LAST = V0_13
 
 _UNKNOWN_OPTIONS = {V0_1_INITIAL: ("--engine", "--api-addr", "--share")}
 """What the lab passes to daemons, and a release does not know."""

@@ -19,7 +19,7 @@ DIARY = re.compile(
     r"|has not been run|load average|on a second run|only one round|busy machine)\b",
     re.IGNORECASE,
 )
-_NUMBER = r"0\.(?:1[0-2]|[1-9])(?![\d%]|\.\d| ?(s|ms|µs|cores|times|MiB)\b| %| to \d)"
+_NUMBER = r"0\.(?:1[0-3]|[1-9])(?![\d%]|\.\d| ?(s|ms|µs|cores|times|MiB)\b| %| to \d)"
 """A number such as 0.4 that is not a quantity."""
 RELEASE = re.compile(
     rf"(?<![\w./-])0\.[1-9]\d?\.\d(?!\d|\.\d)"
@@ -63,7 +63,7 @@ def test_earlier_releases_have_their_own_pages():
         (RELEASE, "It needs 0.5.0.", True),
         (RELEASE, "It needs 0.10.0.", True),
         (RELEASE, "Nodes with 0.10 keep copies.", True),
-        (RELEASE, "Nodes with 0.12 keep copies.", True),
+        (RELEASE, "Nodes with 0.13 keep copies.", True),
         (RELEASE, "A 0.4 peer switches.", True),
         (RELEASE, "It differs from raftos 0.2.6.", False),
         (RELEASE, "It differs from raftos 0.2.6 since 0.5.0.", True),

@@ -4,7 +4,7 @@ overswarm_packages: >-
   {{ overswarm_project ~ '/dist' if (overswarm_project ~ '/deploy/package.sh') is file
      else inventory_dir }}
 # The version to install. These playbooks belong to this one.
-overswarm_version: "0.13.0"
+overswarm_version: "0.14.0"
 # deb, rpm or tar.
 overswarm_format: >-
   {{ {'apt': 'deb', 'dnf': 'rpm', 'dnf5': 'rpm'}.get(ansible_facts.pkg_mgr, 'tar') }}
