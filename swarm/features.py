@@ -64,6 +64,8 @@ class Feature(StrEnum):
     """Support for removing a project's volumes and, as a manager, for stopped services."""
     FILE_ARCHIVES = "file-archives"
     """Support for mounting the secrets of :mod:`swarm.docker.file_archive`."""
+    KEPT_FILES = "kept-files"
+    """Support for starting a task with the files of an earlier task's container."""
 
 
 SUPPORTED: Final = ",".join(sorted(set(Feature) - {Feature.STOP_LEASE}))

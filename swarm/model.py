@@ -844,6 +844,7 @@ class SlotState:
     moved_task: str = ""
     running_at: int | None = None
     stopped: bool = False
+    files_from: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -224,7 +224,9 @@ def _surplus(view: View, service: Service, tasks: list[Task], limit: int) -> lis
 
 
 def _is_needed(task: Task, tasks: list[Task]) -> bool:
-    """Return whether a task has its slot's state, or the scheduler has not handled its end yet."""
+    """Return whether a task has its slot's state or files, or its end has not been handled yet."""
+    if any(other.slot_state and other.slot_state.files_from == task.id for other in tasks):
+        return True
     return task.slot_state is not None or _is_unhandled(task, tasks)
 
 

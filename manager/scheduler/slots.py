@@ -17,6 +17,7 @@ from manager.cluster.tasks import (
     is_current,
     status_time,
 )
+from manager.scheduler.kept_files import files_for_successor
 from manager.scheduler.restarts import has_run_to_end
 from manager.store import View
 from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState, UpdateState
@@ -73,6 +74,8 @@ class Slot:
     """
 
     __slots__ = (
+        "_current",
+        "_is_restarting",
         "changes",
         "has_new_home",
         "head",
@@ -103,7 +106,9 @@ class Slot:
         self.stored_home: SlotHome | None = None
         self.is_outdated = self.is_backing_off = self.has_new_home = False
         self.state = EMPTY_STATE
+        self._is_restarting = False
         current: list[Task] = []
+        self._current = current
         best: tuple[object, ...] = ()
         moved = {task.slot_state.moved_task for task in tasks if task.slot_state}
         for task in tasks:
@@ -129,7 +134,7 @@ class Slot:
                 self.is_outdated = True
                 self.move_to = self.state.move_to
             elif not self.is_outdated and _is_to_restart(service, self.head, self.state):
-                self.is_outdated = True
+                self.is_outdated = self._is_restarting = True
                 self.move_to = self.head.node_id
 
     def stick(self, stored: SlotHome | None) -> None:
@@ -199,11 +204,22 @@ class Slot:
         """Plan a new task for the slot, which takes over the slot's state."""
         if state.move_to or state.vacated or state.stopped:
             state = replace(state, move_to="", vacated=False, stopped=False)
+        files_from = self._next_files()
+        if state.files_from != files_from:
+            state = replace(state, files_from=files_from)
         self.state = state
         self.new = NewTask()
         self.is_outdated = False
         self.is_backing_off = False
         self.wait = None
+
+    def _next_files(self) -> str:
+        """Return the ID of the task whose files the slot's next task starts with, if any."""
+        is_requested = self._is_restarting or self.state.stopped
+        task = (self.kept if is_requested else None) or self.head
+        if task is None or not any(task is other for other in self._current):
+            return ""
+        return files_for_successor(task, self.state, is_requested=is_requested)
 
     @property
     def is_running(self) -> bool:

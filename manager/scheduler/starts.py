@@ -16,13 +16,14 @@ from manager.cluster.tasks import (
     may_run_command,
 )
 from manager.scheduler.handover import needs_predecessors_room
+from manager.scheduler.kept_files import node_with_files
 from manager.scheduler.nodes import Choice, NodeChooser
 from manager.scheduler.obstacles import Obstacles
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import NewTask, Slot
-from manager.scheduler.volumes import why_not_at_pin, why_not_home
+from manager.scheduler.volumes import why_not_at_files, why_not_at_pin, why_not_home
 from manager.store import View
-from swarm.model import Service, Task, TaskState
+from swarm.model import Node, Service, Task, TaskState
 from swarm.presence import is_disconnected
 from swarm.reports.rollout import RolloutWait, WaitCause
 from swarm.specs import placement_of
@@ -155,8 +156,16 @@ class Starter:
             return RolloutWait(WaitCause.PLACEMENT, f"no suitable node ({text})")
         if slot.home:
             return why_not_home(self.view, self.service, slot, self.chooser().explain)
+        if node := self._node_with_files(slot):
+            return why_not_at_files(node, self.chooser().explain)
         reasons = self.chooser().explain(self.view.nodes.get(slot.key.node_id))
         return RolloutWait(WaitCause.PLACEMENT, f"no suitable node{reasons}")
+
+    def _node_with_files(self, slot: Slot) -> Node | None:
+        """Return the node to which only the files of an earlier container tie a slot's task."""
+        if slot.home or slot.key.node_id:
+            return None
+        return node_with_files(self.view, self.service, slot.state)
 
     def _choose(self, slot: Slot) -> Choice | None:
         chooser = self.chooser()
@@ -165,6 +174,10 @@ class Starter:
         if slot.home and only is None:
             return None
         target = nodes.get(slot.move_to)
+        if node := self._node_with_files(slot):
+            target = node
+            if not (self.start_first and slot.kept):  # Both tasks may not fit on one node.
+                only = node
         if target is not None and only is None:
             choice = chooser.choose_only(target)
             if choice is not None:

@@ -89,3 +89,15 @@ def why_not_at_pin(view: View, service: Service) -> str:
         f" which {status.problem}; once another node has its files and volumes, run"
         f" '{replace_command(node_id, status.successor)}'"
     )
+
+
+def why_not_at_files(node: Node, explain: Callable[[Node], str]) -> RolloutWait:
+    """Return why a slot cannot start on the node that has the files of its earlier container."""
+    status = status_of(SlotHome(node_id=node.id), [node])
+    problem = status.problem or f"is not suitable{explain(node)}"
+    text = (
+        f"waiting for node {status.hostname}, which has the files of this slot's container and"
+        f" {problem}; 'swarm node update --availability drain {node.id}' starts it elsewhere"
+        " without them"
+    )
+    return RolloutWait(WaitCause.HOME, text, node_id=node.id)
