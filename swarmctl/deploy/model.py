@@ -50,6 +50,7 @@ class Project:
             Seccomp profiles have the kind ``seccomp``, and their path as the name.
         modes: the permissions of those that come from files.
         proxies: the variables that Compose adds to every container for the user's proxies.
+        inactive: the keys of the services whose profiles are not active, if any is deployed.
     """
 
     config: Json = field(repr=False)
@@ -57,6 +58,7 @@ class Project:
     contents: Mapping[FileName, bytes] = field(default_factory=dict, repr=False)
     modes: Mapping[FileName, int] = field(default_factory=dict)
     proxies: Mapping[str, str] = field(default_factory=dict, repr=False)
+    inactive: Sequence[str] = ()
 
     @property
     def name(self) -> str:
@@ -297,6 +299,7 @@ class Stack:
         notes: lines for the plan about the whole project.
         network_notes: lines for the plan about each of its own networks, by name.
         skipped_jobs: the jobs that a rollback neither runs nor removes, with the plan's lines.
+        inactive: the names of the services whose profiles are not active. They stay as they are.
     """
 
     name: str
@@ -308,8 +311,14 @@ class Stack:
     network_notes: dict[str, list[str]] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     skipped_jobs: dict[str, list[str]] = field(default_factory=dict)
+    inactive: set[str] = field(default_factory=set)
 
     def orphans(self, cluster: ClusterState) -> list[str]:
         """Return the deployed services that the project no longer has."""
-        known = self.services.keys() | self.skipped_jobs.keys()
+        known = self.services.keys() | self.skipped_jobs.keys() | self.inactive
         return sorted(cluster.stack_services(self.name).keys() - known)
+
+    def left_alone(self, cluster: ClusterState) -> list[str]:
+        """Return the deployed services that are neither in the stack nor removed."""
+        inactive = self.inactive & cluster.stack_services(self.name).keys()
+        return sorted(inactive.union(() if self.prunes else self.orphans(cluster)))

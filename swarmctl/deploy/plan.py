@@ -20,6 +20,7 @@ from swarmctl.text import listed
 
 _PAUSED: Final = (types_pb2.UPDATE_STATE_PAUSED, types_pb2.UPDATE_STATE_ROLLBACK_PAUSED)
 
+_INACTIVE: Final = "its profile is not active"
 _VIRTUAL_ADDRESSES: Final = (
     "other services resolve a service's name to a virtual address; tasks.NAME lists its containers"
 )
@@ -101,12 +102,12 @@ def describe(stack: Stack, cluster: ClusterState, steps: list[Step]) -> list[str
         kind = "job" if is_job(step.service.spec) else "service"
         rows.append((step.action, f"{kind} {step.service.name}", _details(step)))
     rows += [("skip", f"job {name}", details) for name, details in stack.skipped_jobs.items()]
-    for name in stack.orphans(cluster):
-        if stack.prunes:
-            heirs = [other.name for other in stack.services.values() if name in other.replaces]
-            rows.append(("remove", f"service {name}", [f"before {listed(heirs)}"] if heirs else []))
-        else:
-            rows.append(("keep", f"service {name}", ["not in the project; --prune removes it"]))
+    for name in stack.orphans(cluster) if stack.prunes else ():
+        heirs = [other.name for other in stack.services.values() if name in other.replaces]
+        rows.append(("remove", f"service {name}", [f"before {listed(heirs)}"] if heirs else []))
+    for name in stack.left_alone(cluster):
+        reason = _INACTIVE if name in stack.inactive else "not in the project; --prune removes it"
+        rows.append(("keep", f"service {name}", [reason]))
     width = max(len(subject) for _, subject, _ in rows)
     lines = []
     for action, subject, details in rows:

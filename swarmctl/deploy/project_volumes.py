@@ -16,8 +16,8 @@ from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.model import Project
 from swarmctl.deploy.specs import mounts_of
 
-_ANONYMOUS: Final = re.compile(r".+_[0-9a-f]{8}_(\d*|[0-9a-z]{25})")
-"""Matches the names that ``swarm deploy`` gives to anonymous volumes: by slot, or by node ID."""
+_ANONYMOUS: Final = re.compile(r"(.+)_[0-9a-f]{8}_(\d*|[0-9a-z]{25}|\{\{.*\}\})")
+"""Matches the names that ``swarm deploy`` gives to anonymous volumes, and captures the service."""
 
 _HELD_BY_TASK: Final = re.compile(r"container (.+)\.[0-9a-z]+\.[0-9a-z]{25} uses it")
 """Matches a node's report that a task has a volume, and captures the name of the service."""
@@ -33,7 +33,8 @@ class VolumeChoice:
         project: its name.
         removed: the specs of the services that are being removed.
         others: those of all other services of the swarm.
-        file: its Compose file, if one was selected.
+        file: its Compose file with all profiles, if one was selected.
+        keys: the services of that file that the command selects, deployed or not.
         is_whole: whether the whole project is removed, and not only some services.
     """
 
@@ -41,6 +42,7 @@ class VolumeChoice:
     removed: Collection[ServiceSpec]
     others: Collection[ServiceSpec]
     file: Project | None
+    keys: Collection[str] = ()
     is_whole: bool
 
     @cached_property
@@ -52,12 +54,10 @@ class VolumeChoice:
     @property
     def own_names(self) -> list[str]:
         """The volumes that would be removed wherever they exist, with ``*`` for a placeholder."""
-        volumes = (ProjectVolume(name=name) for name in self.names)
-        names = {item.name for item in volumes if self.concerns(item) and not self.why_kept(item)}
-        sources = {mount.source for mount in _volumes(self.removed) if self._is_own(mount)}
-        if self.is_whole:
-            sources |= {name for name, is_external in self._declared.items() if not is_external}
-        return sorted(names | {_PLACEHOLDER.sub("*", name) for name in sources if "{{" in name})
+        names = {mount.source for mount in _volumes(self.removed)} | self._declared.keys()
+        volumes = (ProjectVolume(name=name, project=self.project) for name in names)
+        own = (item.name for item in volumes if self.concerns(item) and not self.why_kept(item))
+        return sorted({_PLACEHOLDER.sub("*", name) for name in own})
 
     @property
     def may_have_volumes(self) -> bool:
@@ -90,10 +90,17 @@ class VolumeChoice:
         for spec in self.others:
             if _mounting([spec], volume.name):
                 return f"service {spec.annotations.name} uses it"
-        is_named = mounts or declared or _ANONYMOUS.fullmatch(volume.name)
-        if self.file is not None and not is_named:
-            return "the Compose file does not name it"
-        return ""
+        if self.file is None:
+            return "" if volume.project else "the project has not created it"
+        return self._why_unselected(self.file, volume.name)
+
+    def _why_unselected(self, file: Project, name: str) -> str:
+        """Return why Compose would keep a volume of the project, or an empty string."""
+        users = {key for key in file.services if _uses(file, key, name)}
+        unselected = users.difference(self.keys)
+        if unselected and (unselected == users or not self.is_whole):
+            return f"it is for service {min(unselected)}, which is not selected"
+        return "" if users else "no service of the Compose file uses it"
 
     def is_held_briefly(self, reason: str) -> bool:
         """Return whether a node's reason for keeping a volume is a task of a removed service."""
@@ -125,9 +132,9 @@ class VolumeChoice:
     def _was_service(self, name: str, longer: tuple[str, ...]) -> bool:
         if self.file is None:
             return name.startswith(f"{self.project}_") and not name.startswith(longer)
-        for key, service in self.file.services.items():
+        for key in self.keys:
             if self.file.service_name(key) == name:
-                mounts = service.get("volumes", ())
+                mounts = self.file.services[key].get("volumes", ())
                 return all(entry["type"] != "bind" or entry.get("read_only") for entry in mounts)
         return False
 
@@ -142,6 +149,16 @@ class VolumeChoice:
         """Whether each volume of the file is external, by its name."""
         volumes = (self.file.config.get("volumes") or {}) if self.file else {}
         return {volume["name"]: bool(volume.get("external")) for volume in volumes.values()}
+
+
+def _uses(file: Project, key: str, volume: str) -> bool:
+    """Return whether a service of a file mounts a volume, or has it as an anonymous one."""
+    anonymous = _ANONYMOUS.fullmatch(volume)
+    if anonymous and anonymous[1] == file.service_name(key):
+        return True
+    mounts = (entry for entry in file.services[key].get("volumes", ()) if entry["type"] == "volume")
+    sources = filter(None, (entry.get("source") for entry in mounts))
+    return any(_fits(file.config["volumes"][source]["name"], volume) for source in sources)
 
 
 def _volumes(specs: Iterable[ServiceSpec]) -> list[Mount]:

@@ -48,7 +48,7 @@ def content_of(stack: Stack, cluster: ClusterState, earlier: ReleaseContent) -> 
     content.services.extend(map(_released, stack.services.values()))
     known = {service.spec.annotations.name: service for service in earlier.services}
     content.services.extend(known[name] for name in stack.skipped_jobs)
-    for name in () if stack.prunes else stack.orphans(cluster):
+    for name in stack.left_alone(cluster):
         service = content.services.add()
         service.CopyFrom(known.get(name, ReleasedService()))
         service.spec.CopyFrom(_without_ids(cluster.services[name].spec, cluster))

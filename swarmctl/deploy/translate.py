@@ -63,6 +63,7 @@ def translate(project: Project, cluster: ClusterState, *, prune: bool = False) -
     if not project.services:
         report.refuse("the project has no active services: add one, or select a --profile")
     stack = Stack(project.name, {}, {}, file_specs(project, cluster.id, report), report, prune)
+    stack.inactive.update(map(project.service_name, project.inactive))
     for key, network in project.config.get("networks", {}).items():
         if not network.get("external"):
             name = project.network_name(key)

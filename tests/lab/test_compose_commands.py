@@ -176,7 +176,7 @@ def test_logs_releases_and_hints_through_a_deployment(docker_cluster, tmp_path):
             _check_listings(sh)
             _check_advice(sh)
         finally:
-            sh("compose down")
+            sh("compose --profile later down")
         follower.result()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 from support.docker.shell import Shell
@@ -43,6 +44,17 @@ name: plain
 services:
   app: {image: busybox, command: sleep 0, volumes: ["data:/data"], network_mode: none}
 volumes: {data: {}}
+"""
+CHOICE = """
+x-common: &common
+  {image: busybox, pull_policy: never, command: sleep 999, stop_signal: KILL, restart: always,
+   deploy: {update_config: {monitor: 100ms}}}
+services:
+  db: {<<: *common, volumes: ["db:/db", "old:/old"]}
+  web: {<<: *common, volumes: ["web:/web"], depends_on: [db]}
+  backup: {<<: *common, volumes: ["backup:/backup"], profiles: [backup]}
+  gone: {<<: *common, volumes: ["gone:/gone"]}
+volumes: {db: {}, old: {}, web: {}, backup: {}, gone: {}}
 """
 
 
@@ -135,3 +147,27 @@ def test_a_stack_and_the_volumes_of_plain_compose_need_no_file(sh, tmp_path):
     assert volumes == ["plain_other_data", "plain_shared"]
     assert "plain_own" not in sh.hosts.lab.run("w1", "docker", "volume", "ls").stdout
     assert "plain_db" not in sh("swarm service homes")
+
+
+def test_nothing_is_removed_that_compose_keeps(sh, tmp_path):
+    def remains(project, command):
+        sh(f"COMPOSE_PROJECT_NAME={project} {command}")
+        listing = "docker service ls --format '{{.Name}}'; docker ps -a --format '{{.Names}}'"
+        services = re.findall(rf"(?m)^{project}[-_]([a-z]+)(?:-1)?$", sh(listing))
+        return sorted(services), re.findall(rf"(?m)^{project}_(.*)", sh("docker volume ls -q"))
+
+    def expect(command, services, volumes):
+        expected = services.split(), volumes.split()
+        assert remains("theirs", f"docker-compose {command}") == expected
+        assert remains("ours", f"swarm compose {command.replace(' -v', ' -vy')}") == expected
+
+    (tmp_path / ".env").write_text("COMPOSE_FILE=live.yaml\n")
+    (tmp_path / "live.yaml").write_text(CHOICE)
+    expect("--profile backup up -d", "backup db gone web", "backup db gone old web")
+    edited = re.sub(r', "old:/old"|  gone: .*\n', "", CHOICE)
+    (tmp_path / "live.yaml").write_text(edited)
+    expect("down -v db", "backup gone web", "backup gone old web")
+    expect("down -v", "backup gone", "backup gone old")
+    expect("up -d --remove-orphans", "backup db web", "backup db gone old web")
+    expect("--profile '*' down -v", "", "gone old")
+    sh("docker volume rm {ours,theirs}_{gone,old}")

@@ -81,6 +81,7 @@ def test_a_project_returns_to_its_last_good_release(sh, tmp_path):
     assert "no good release before" in sh("swarm compose rollback", status=1)
 
     (tmp_path / ".env").write_text("KEY=second\nOWN=own\nRELEASE=0\n")
+    (tmp_path / "compose.yaml").write_text(re.sub("  old: .*\n", "", SHOP))
     sh("RELEASE=2 swarm deploy --profile new --prune")
     eventually(lambda: len(serving().split()), 1, seconds=60)  # The old task may still drain.
     task = serving()

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Collection, Iterator
-from dataclasses import replace
 from functools import cached_property
 
 from swarm.api.overswarm.v1.releases_pb2 import RELEASE_OUTCOME_ADOPTED
@@ -14,18 +12,18 @@ from swarm.docker.convert import Json
 from swarm.errors import HostError, NotFoundError
 from swarmctl.cli.api import Api
 from swarmctl.cli.compose.project import project_services, select_services
-from swarmctl.cli.deploy.compose import Compose
+from swarmctl.cli.compose.selected import SelectedProject
 from swarmctl.cli.deploy.lock import ProjectLock, lock_project
 from swarmctl.cli.deploy.release import read_content
 from swarmctl.cli.deploy.selection import Selection
 from swarmctl.deploy.dependencies import Graph, file_graph, release_graph
-from swarmctl.deploy.model import Project
 
 
 class DeployedProject:
     """A project or any other stack. Its services are read once it is locked.
 
     Attributes:
+        selected: what the command's options select.
         services: the project's services, by their names in the swarm.
     """
 
@@ -36,8 +34,8 @@ class DeployedProject:
         self.client = client
         self.services: dict[str, Json] = {}
         self._by_short_name: dict[str, Json] = {}
-        self._selection = selection
-        self.name = selection.plain_name() or self._config["name"]
+        self.selected = SelectedProject(selection, api.host)
+        self.name = self.selected.name
 
     def read_services(self) -> None:
         self._by_short_name = project_services(self.api, self.name)
@@ -53,31 +51,15 @@ class DeployedProject:
         return next(iter(select_services(self._by_short_name, [name])))
 
     @cached_property
-    def file(self) -> Project | None:
-        """The selected Compose file with all its profiles. As in Compose, ``-p`` selects none."""
-        selection = self._selection
-        is_named = selection.files or os.environ.get("COMPOSE_FILE")
-        if not is_named and (selection.project_name or not selection.has_default_file()):
-            return None
-        return Project(self._config, selection.directory())
-
-    @cached_property
     def graph(self) -> Graph:
         """The dependencies by the current release, or else by the file. Without either, none."""
         releases = self.lock.releases
         graph: Graph = {}
         if releases and releases[-1].outcome != RELEASE_OUTCOME_ADOPTED:
             graph = release_graph(read_content(self.client, self.name, releases[-1].number))
-        elif len(self.services) > 1 and self.file is not None:
-            graph = file_graph(self.file)
+        elif len(self.services) > 1 and self.selected.file is not None:
+            graph = file_graph(self.selected.file)
         return {name: {} for name in self.services} | graph
-
-    @cached_property
-    def _config(self) -> Json:
-        try:
-            return Compose(replace(self._selection, profiles=["*"]), self.api.host).config()
-        except HostError as error:
-            raise HostError(f"{error}; or name the project with -p") from error
 
 
 @contextlib.contextmanager

@@ -17,11 +17,7 @@ from swarmctl.cli.parsing.options import flag
 @project_option
 @flag("-v, --volumes", "Also remove its volumes on every node, with their data")
 @flag("-y, --yes", "Remove the volumes without asking")
-@flag(
-    "--remove-orphans",
-    "Has no effect: all of the project's services are removed",
-    expose_value=False,
-)
+@flag("--remove-orphans", "Also remove the services that the Compose file no longer has")
 @timeout_option
 @click.pass_context
 def down(
@@ -31,12 +27,14 @@ def down(
     project_name: str,
     volumes: bool,
     yes: bool,
+    remove_orphans: bool,
     wait_timeout: int,
 ) -> None:
     """Remove the project's services, networks, secrets and configs, and wait until they are gone.
 
-    Given services, it removes only those and the ones that depend on them. With -v, it lists the
-    volumes and asks first. It never removes external volumes or shared storage.
+    It removes the services that you name, or else those of the Compose file's active profiles. With
+    -p and no file, it removes all. With -v, it lists the volumes and asks first. It never removes
+    external volumes or shared storage.
     """
     from swarmctl.cli.compose.deployed import locked_project
     from swarmctl.cli.compose.removal import Removal
@@ -45,7 +43,7 @@ def down(
         raise PreconditionError("there is no terminal to ask before volumes are removed: use --yes")
     selection = selection_of(ctx, project_name)
     with locked_project(ctx.obj, selection, services, "a removal", wait_timeout) as project:
-        removal = Removal(project, services)
+        removal = Removal(project, services, remove_orphans=remove_orphans)
         must_ask = volumes and removal.list_volumes() and not yes
         if must_ask and not click.confirm("Remove these volumes and their data?", err=True):
             raise PreconditionError("nothing was removed")

@@ -37,7 +37,8 @@ def exec_(
     **flags: Any,
 ) -> int:
     """Execute a command in a running task of a service, on any node."""
-    all_services, tasks, nodes = project_overview(Api(ctx.obj), selected_project(ctx, project_name))
+    project = selected_project(ctx, project_name, changes=True)
+    all_services, tasks, nodes = project_overview(Api(ctx.obj), project)
     services = select_services(all_services, [service])
     replicas = replicas_of(services, tasks, nodes)
     running = [item for item in replicas if item.state == "running" and index in {None, item.index}]
@@ -73,7 +74,7 @@ def run(ctx: click.Context, /, service: str, argv: tuple[str, ...], **flags: Any
     its traffic. It runs on the node with the data of the first replica; use SERVICE.SLOT or
     SERVICE.NODE for another. It is removed when the command ends, or when you interrupt it.
     """
-    services = project_services(Api(ctx.obj), selected_project(ctx))
+    services = project_services(Api(ctx.obj), selected_project(ctx, changes=True))
     name, dot, place = (service, "", "") if service in services else service.partition(".")
     (found,) = select_services(services, [name]).values()
     with exit_code_125(), connect(ctx.obj) as client:

@@ -46,16 +46,19 @@ def selection_of(ctx: click.Context, name: str = "") -> Selection:
     )
 
 
-def selected_project(ctx: click.Context, name: str = "") -> str:
-    """Return the name of the project that a command is about. ``name`` is its own ``-p``."""
+def selected_project(ctx: click.Context, name: str = "", *, changes: bool = False) -> str:
+    """Return the name of the project that a command is about. ``name`` is its own ``-p``.
+
+    A command that ``changes`` something takes the name from Compose, even in the plainest case.
+    """
     selection = selection_of(ctx, name)
-    if plain := selection.plain_name():
-        return plain
+    if known := selection.given_name() if changes else selection.plain_name():
+        return known
     if ctx.resilient_parsing and "-" in selection.files:
         raise InvalidArgumentError("the shell's completion must not read the standard input")
-    from swarmctl.cli.deploy.compose import Compose  # slow to import
+    from swarmctl.cli.compose.selected import SelectedProject  # slow to import
 
-    return Compose(selection, host_of(ctx)).name()
+    return SelectedProject(selection, host_of(ctx)).name
 
 
 @completer

@@ -81,7 +81,7 @@ def rollback(
     from swarmctl.cli.deploy.rollback import Rollback, advising_return
     from swarmctl.deploy.rollback import choose_release
 
-    project = selected_project(ctx, project_name)
+    project = selected_project(ctx, project_name, changes=True)
     options = RolloutOptions(timeout=timeout / 1e9, with_registry_auth=with_registry_auth)
     try:
         with (

@@ -31,16 +31,37 @@ _IN_USE: Final = (ConflictError, InvalidArgumentError, PreconditionError)
 
 
 class Removal:
-    """The removal of the services ``names`` and their dependents, or of the whole project."""
+    """The removal of what Compose would remove: the services ``names``, or the active ones.
 
-    def __init__(self, project: DeployedProject, names: Collection[str]) -> None:
+    Without a file, it removes those services and their dependents, or the whole project.
+    """
+
+    def __init__(
+        self, project: DeployedProject, names: Collection[str], *, remove_orphans: bool
+    ) -> None:
         self._project = project
         self._api = project.api
         self._is_whole = not names
-        selected = with_dependents(project.graph, project.select(names), only_restart=False)
-        self._names = selected & project.services.keys()
         self._volumes: Volumes | None = None
         self._has_found = False
+        self._keys: Collection[str] = ()
+        """The selected services of the file, whether or not they are deployed."""
+        self._kept: dict[str, str] = {}
+        """Why services stay, by their names."""
+        selected = project.select(names)
+        if (file := project.selected.file) is None:
+            selected = with_dependents(project.graph, selected, only_restart=False)
+        elif names:
+            self._keys = [key for key in file.services if file.service_name(key) in selected]
+        else:
+            self._keys = project.selected.active_services()
+            known = set(map(file.service_name, file.services))
+            for name in selected.difference(map(file.service_name, self._keys)):
+                if name in known:
+                    self._kept[name] = "its profile is not active; add --profile '*' to remove it"
+                elif not remove_orphans:
+                    self._kept[name] = "it is not in the file; add --remove-orphans to remove it"
+        self._names = (selected & project.services.keys()) - self._kept.keys()
 
     def list_volumes(self) -> bool:
         """Add the volumes to the removal, and print them. Return whether any will be removed."""
@@ -51,7 +72,8 @@ class Removal:
             project=project.name,
             removed=[spec for spec in specs if spec.annotations.name in self._names],
             others=[spec for spec in specs if spec.annotations.name not in self._names],
-            file=project.file,
+            file=project.selected.file,
+            keys=self._keys,
             is_whole=self._is_whole,
         )
         self._volumes = Volumes(project, choice)
@@ -71,9 +93,11 @@ class Removal:
                 self._remove_all(kind)
         if self._volumes is not None:
             remaining += self._volumes.remove(deadline)
+        for name, reason in sorted(self._kept.items()):
+            print_warning(f"service {name} stays: {reason}")
         if remaining:
             raise PreconditionError("\n".join([f"parts of {project.name} remain:", *remaining]))
-        if not self._has_found:
+        if not (self._has_found or self._kept):
             print_warning(f"project {project.name} has nothing to remove")
 
     def _service_ids(self) -> dict[str, set[str]]:
@@ -107,9 +131,14 @@ class Removal:
             else:
                 click.echo(printable(f"{subject}: removed"), err=True)
 
+    def _kept_networks(self) -> set[str]:
+        tasks = (self._project.services[name]["Spec"]["TaskTemplate"] for name in self._kept)
+        return {network["Target"] for task in tasks for network in task.get("Networks") or ()}
+
     def _remove(self, kind: str, item: Json) -> str:
         """Remove a network, secret or config, or return why it is still needed."""
-        deadline = time.monotonic() + (NETWORK_SECONDS if kind == "network" else 0)
+        is_awaited = kind == "network" and item["Id"] not in self._kept_networks()
+        deadline = time.monotonic() + (NETWORK_SECONDS if is_awaited else 0)
         while True:
             self._project.lock.check()
             try:

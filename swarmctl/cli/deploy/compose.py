@@ -81,9 +81,24 @@ class Compose:
         proxies = proxy_variables(is_remote=is_remote(self._host))
         return Project(config, directory, contents, modes, proxies)
 
-    def name(self) -> str:
-        """Return the project's name."""
-        return str(self.config()["name"])
+    def outline(self, *, all_profiles: bool = False) -> Json:
+        """Return the project's names and structure. That needs no service's ``env_file``."""
+        selection = replace(self._selection, profiles=["*"]) if all_profiles else self._selection
+        arguments = selection.arguments()
+        lenient = ["--no-consistency", "--no-env-resolution"]
+        with contextlib.suppress(InvalidArgumentError):
+            return self._config(arguments, self._stdin, options=lenient, is_quiet=True)
+        # Older releases of Compose lack the second option. This run also prints any error.
+        return self._config(arguments, self._stdin, options=lenient[:1])
+
+    def active_services(self) -> list[str]:
+        """Return the keys of the services that have no profile, or an active one."""
+        words = [*self._selection.arguments(), "config", "--services"]
+        return self._output(words, self._stdin).decode().split()
+
+    def has_variable(self, name: str) -> bool:
+        """Return whether a variable has a value in the project's environment."""
+        return bool(self._variable(name))
 
     def config(self) -> Json:
         """Return the project as Compose prints it, without reading its secrets and configs."""
@@ -161,10 +176,7 @@ class Compose:
     def _complete(self, config: Json, probe: Json) -> None:
         """Remove the differences between the outputs of Compose's releases."""
         if isinstance(probe["command"], str) or self._prints_yaml:
-            names = self._output(
-                [*self._selection.arguments(), "config", "--services"], self._stdin
-            )
-            compat_compose.complete(config, names.decode().split(), self._read_variables)
+            compat_compose.complete(config, self.active_services(), self._read_variables)
         # Compose 2 leaves out the value false, and later releases leave out true.
         creates_by_default = "create_host_path" not in probe["volumes"][0].get("bind", {})
         for service in (config.get("services") or {}).values():
@@ -194,9 +206,10 @@ class Compose:
         stdin: bytes,
         environment: Mapping[str, str] | None = None,
         *,
+        options: Sequence[str] = (),
         is_quiet: bool = False,
     ) -> Json:
-        words = [*arguments, "config", "--format=json"]
+        words = [*arguments, "config", "--format=json", *options]
         output = self._output(words, stdin, environment, is_quiet=is_quiet)
         if not output.lstrip().startswith(b"{"):
             # Compatibility with Compose 2.25.0: it prints JSON only without interpolation.
@@ -235,7 +248,10 @@ class Compose:
 
     def _content(self, definition: Json) -> bytes:
         if "environment" in definition and "content" not in definition:
-            return self._variable(definition["environment"]).encode()
+            name = definition["environment"]
+            if not (value := self._variable(name)):
+                raise InvalidArgumentError(f"a secret or config needs the variable {name}: set it")
+            return value.encode()
         return str(definition.get("content", "")).encode()
 
     def _variable(self, name: str) -> str:
@@ -246,8 +262,6 @@ class Compose:
         """
         service = {"image": "unused", "environment": {"VALUE": "${" + name + ":-}"}}
         value: str = self._resolve(service, self._selection.env_files)["environment"]["VALUE"]
-        if not value:
-            raise InvalidArgumentError(f"a secret or config needs the variable {name}: set it")
         return value
 
     def _read_variables(self, path: str, names: Collection[str]) -> dict[str, str]:

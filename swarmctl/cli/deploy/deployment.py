@@ -17,6 +17,7 @@ from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.exposure import warn_of_exposure
 from swarmctl.cli.deploy.images import Images
 from swarmctl.cli.deploy.lock import ProjectLock
+from swarmctl.cli.deploy.profiles import with_inactive_services
 from swarmctl.cli.deploy.release import last_content
 from swarmctl.cli.deploy.sources import find_sources, record_directory
 from swarmctl.cli.deploy.state import question_about, read_state
@@ -62,6 +63,7 @@ class Deployment:
         self._cluster = cluster.result()
         self._earlier = earlier.result()
         self._surveyed_at = time.monotonic()
+        project = with_inactive_services(compose, project, self._cluster, prune=prune)
         self._sources = find_sources(api.host, compose, project, self._cluster, server_directory)
         self._project = self._sources.project
         self._without_image_volumes = translate(self._project, self._cluster)

@@ -1,4 +1,4 @@
-"""Finds a project's directory and name by Compose's rules, without starting Compose."""
+"""The options that select a project, and what they tell without starting Compose."""
 
 from __future__ import annotations
 
@@ -9,17 +9,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from swarm.errors import NotFoundError
-
 _DEFAULT_FILES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 _OVERRIDE_FILES: Final = tuple(name.replace(".y", ".override.y") for name in _DEFAULT_FILES)
 
-_WORD: Final = r"""(?P<quote>["']?)(?P<name>[a-z0-9][a-z0-9_-]*)(?P=quote)(\s+#.*|\s*)"""
-_NAME_KEY: Final = re.compile(rf"name: +{_WORD}")
-_NAME_VARIABLE: Final = re.compile(rf"COMPOSE_PROJECT_NAME={_WORD}")
-_MAY_NAME: Final = re.compile(r"""["']?name["']?\s*:|<<|\?|\{|--- """)
-"""Matches the unindented lines of a Compose file that may give the project a name."""
-_SELECTING_VARIABLE: Final = re.compile("COMPOSE_(PROJECT_NAME|FILE)")
+_NAME: Final = "[a-z0-9][a-z0-9_-]*"
+_PLAIN_FILE: Final = re.compile(
+    rf"(name: (?P<name>{_NAME})\n)?((?!name:)[a-z][\w.-]*:( .*)?\n( .*\n)*)+"
+)
+"""Matches a Compose file whose top-level keys are plain words, and whose name, if any, is first."""
+_OTHER_LINE_END: Final = re.compile("[\r\x85\u2028\u2029]")
+_SELECTING_VARIABLE: Final = re.compile("COMPOSE_(PROJECT_NAME|FILE|ENV_FILES)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,69 +58,51 @@ class Selection:
         return str(current)
 
     def has_default_file(self) -> bool:
-        """Return whether the project's directory has a file that Compose finds by itself."""
-        return any(Path(self.directory(), name).exists() for name in _DEFAULT_FILES)
+        """Return whether Compose finds a file by itself, in the project's directory or above."""
+        start = Path(self.directory())
+        directories = (start, *start.parents)
+        return any((parent / name).exists() for parent in directories for name in _DEFAULT_FILES)
+
+    def may_set_file_variable(self) -> bool:
+        """Return whether a file of variables mentions ``COMPOSE_FILE``, or may do so."""
+        if os.environ.get("COMPOSE_ENV_FILES"):
+            return True
+        files = map(Path, self.env_files or [Path(self.project_directory or ".", ".env")])
+        try:
+            return any("COMPOSE_FILE" in _text(file) for file in files)
+        except (OSError, UnicodeError):
+            return True
+
+    def given_name(self) -> str | None:
+        """Return the name in ``-p`` or the process's variables, which no file can override."""
+        return self.project_name or os.environ.get("COMPOSE_PROJECT_NAME") or None
 
     def plain_name(self) -> str | None:
-        """Return the project's name, or None if only Compose can tell, as when it has variables.
+        """Return the project's name in the plainest case, or None if Compose must be asked.
 
-        Raises:
-            NotFoundError: nothing selects a project.
+        That is a single file in the current directory, without options or variables that select.
+        Commands that change something do not rely on this.
         """
-        if name := self.project_name or os.environ.get("COMPOSE_PROJECT_NAME"):
+        if name := self.given_name():
             return name
-        directory = Path(self.directory())
-        is_elsewhere = directory.resolve() != Path.cwd() and Path(".env").exists()
-        variables = ("COMPOSE_FILE", "COMPOSE_ENV_FILES", "COMPOSE_DISABLE_ENV_FILE")
-        if self.env_files or is_elsewhere or any(map(os.environ.get, variables)):
+        has_options = self.files or self.project_directory or self.env_files
+        files = [path for path in map(Path, (*_DEFAULT_FILES, *_OVERRIDE_FILES)) if path.exists()]
+        if has_options or len(files) != 1 or files[0].name in _OVERRIDE_FILES:
             return None
         try:
-            return self._name_in(directory)
+            variables, text = _text(Path(".env")), _text(files[0])
         except (OSError, UnicodeError):
             return None
-
-    def _name_in(self, directory: Path) -> str | None:
-        settings = list(filter(_SELECTING_VARIABLE.search, _lines(directory / ".env")))
-        if settings:
-            return _last_name(_NAME_VARIABLE, settings)
-        files = list(map(Path, self.files)) or _default_files(directory)
-        if not files or not all(file.is_file() for file in files):
+        if any(map(_SELECTING_VARIABLE.search, (variables, *os.environ))):
             return None
-        keys: list[str] = []
-        for file in files:
-            lines = _lines(file)
-            if _is_indented(lines):
-                return None
-            keys += filter(_MAY_NAME.match, lines)
-        if keys:
-            return _last_name(_NAME_KEY, keys)
-        return re.sub("[^a-z0-9_-]", "", directory.name.lower()).lstrip("_-") or None
+        lines = [line for line in text.split("\n") if line.strip()[:1] not in {"", "#"}]
+        match = _PLAIN_FILE.fullmatch("\n".join([*lines, ""]))
+        if match is None or _OTHER_LINE_END.search(text):
+            return None
+        name = match["name"] or Path(self.directory()).name
+        return name if re.fullmatch(_NAME, name) else None
 
 
-def _default_files(directory: Path) -> list[Path]:
-    """Return a directory's Compose file and its override, or nothing if there is a choice."""
-    main = [directory / name for name in _DEFAULT_FILES if (directory / name).exists()]
-    overrides = [directory / name for name in _OVERRIDE_FILES if (directory / name).exists()]
-    if not main:
-        raise NotFoundError(
-            "there is no Compose file here or above: name the project with -p, or its file with -f"
-        )
-    return main + overrides if len(main) == 1 and len(overrides) <= 1 else []
-
-
-def _lines(file: Path) -> list[str]:
-    """Return the lines of a file, if it exists, without comments and empty lines."""
-    lines = file.read_text(encoding="utf-8-sig").splitlines() if file.exists() else []
-    return [line for line in lines if line.strip() and not line.lstrip().startswith("#")]
-
-
-def _is_indented(lines: Sequence[str]) -> bool:
-    """Return whether even the top-level keys of a YAML file are indented."""
-    first = next((line for line in lines if line.rstrip() != "---"), "")
-    return first.startswith(" ")
-
-
-def _last_name(pattern: re.Pattern[str], lines: Sequence[str]) -> str | None:
-    """Return the name in the last line, or None unless all lines plainly state one."""
-    matches = list(map(pattern.fullmatch, lines))
-    return matches[-1]["name"] if all(matches) and matches[-1] else None
+def _text(file: Path) -> str:
+    """Return a file's text with its own line ends, or an empty string if it does not exist."""
+    return file.read_bytes().decode() if file.exists() else ""

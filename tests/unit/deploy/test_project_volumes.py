@@ -9,6 +9,8 @@ from swarmctl.deploy.model import Project
 from swarmctl.deploy.project_volumes import VolumeChoice
 
 ID = "x" * 25
+UNUSED = "no service of the Compose file uses it"
+UNSELECTED = "it is for service backup, which is not selected"
 
 
 def service(name, *sources, owner="shop", kind="VOLUME"):
@@ -20,18 +22,20 @@ def service(name, *sources, owner="shop", kind="VOLUME"):
     return spec
 
 
-def file(mounts=(), **volume):
+def file(mounts=({"type": "volume", "source": "data"},), **volume):
+    backup = [{"type": "volume", "source": source} for source in ("data", "dumps")]
     config = {
         "name": "shop",
-        "services": {"db": {"volumes": list(mounts)}},
-        "volumes": {"data": {"name": "data", **volume}},
+        "services": {"db": {"volumes": list(mounts)}, "backup": {"volumes": backup}},
+        "volumes": {key: {"name": key} for key in ("dumps", "unused")},
     }
+    config["volumes"]["data"] = {"name": "data", **volume}
     return Project(config, "/shop")
 
 
 def choice(removed=(), others=(), file=None, *, is_whole=True):
     return VolumeChoice(
-        project="shop", removed=removed, others=others, file=file, is_whole=is_whole
+        project="shop", removed=removed, others=others, file=file, keys=["db"], is_whole=is_whole
     )
 
 
@@ -46,13 +50,19 @@ def own(name="data", **fields):
         (choice(), own(project=""), None),
         (choice(), own(project="shop_old"), None),
         (choice(), own(is_shared=True), "it is shared storage"),
-        (choice([service("shop_db", "data")]), own(project=""), ""),
+        (choice([service("shop_db", "data")]), own(project=""), "the project has not created it"),
         (choice([service("shop_db", "data")]), own(project="blog"), "it belongs to project blog"),
         (choice([service("shop_db", "data", owner="")]), own(), "it is external"),
         (choice(others=[service("backup", "data")]), own(), "service backup uses it"),
         (choice(file=file(external=True)), own(), "it is external"),
         (choice(file=file()), own(project=""), ""),
-        (choice(file=file()), own("old"), "the Compose file does not name it"),
+        (choice(file=file()), own("old"), UNUSED),
+        (choice([service("shop_db", "old")], file=file()), own("old"), UNUSED),
+        (choice(file=file()), own("unused"), UNUSED),
+        (choice(file=file()), own("shop_gone_0123abcd_1"), UNUSED),
+        (choice(file=file()), own("dumps"), UNSELECTED),
+        (choice(file=file()), own("shop_backup_0123abcd_1"), UNSELECTED),
+        (choice([service("shop_db", "data")], file=file(), is_whole=False), own(), UNSELECTED),
         (choice(file=file()), own("shop_db_0123abcd_1"), ""),
         (choice(file=file()), own(f"shop_db_0123abcd_{ID}"), ""),
         (choice(file=file(name="d{{.Task.Slot}}")), own("d2"), ""),
@@ -84,10 +94,12 @@ def test_a_home_stays_while_it_has_data(known, found, forgotten):
 
 def test_the_volumes_of_a_silent_node_include_those_with_placeholders():
     services = [
-        service("shop_db", "a_{{.Task.Slot}}", "b"),
+        service("shop_db", "shop_db_0123abcd_{{.Task.Slot}}", "b"),
         service("x", "z{{.Node.ID}}", owner=""),
     ]
-    assert choice(services, file=file(name="c{{.Node.ID}}")).own_names == ["a_*", "b", "c*"]
+    assert choice(services).own_names == ["b", "shop_db_0123abcd_*"]
+    names = choice(services, file=file(name="c{{.Node.ID}}")).own_names
+    assert names == ["c*", "shop_db_0123abcd_*"]
 
 
 @pytest.mark.parametrize(

@@ -261,6 +261,16 @@ def test_a_pruned_service_keeps_its_configs_and_its_latest_secret(history, with_
     assert "its config shop_page-" in history.restore().report.errors[1]
 
 
+def test_an_inactive_service_is_not_pruned_and_belongs_to_the_release(history, resolve):
+    history.deploy("services: {web: {image: web}, backup: {image: backup}}")
+    project = dataclasses.replace(resolve("services: {web: {image: web}}"), inactive=["backup"])
+    stack = translate(project, history.cluster, prune=True)
+    lines = describe(stack, history.cluster, plan(stack, history.cluster))
+    assert " ".join(lines[-1].split()) == "keep service shop_backup its profile is not active"
+    content = content_of(stack, history.cluster, pb.ReleaseContent())
+    assert [entry.spec.annotations.name for entry in content.services][-1] == "shop_backup"
+
+
 DB = """
 services:
   db:
