@@ -37,6 +37,7 @@ from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.fetch_progress import FetchProgress
 from agent.tasks.host import ImageHost
+from agent.tasks.kept_files import KeptFiles, remove_image
 from agent.tasks.names import container_name
 from agent.tasks.own_names import own_hosts
 from agent.tasks.podman_wiring import PodmanWiring
@@ -88,6 +89,7 @@ class ImageContainer(EngineContainer):
         self._key = workload_id(task.id)
         self._local_image = ""  # the name of a swarm image in the engine
         self._secrets = TaskFiles(host.settings.run_dir, self._key, self._read_file)
+        self._kept = KeptFiles(task)
         self._silence = SilenceWatch(host, task, lambda: self._id)
         self._restarts = RestartWatch(host)
         self._health_interval = 0.0  # 0 if there is no health check
@@ -231,12 +233,13 @@ class ImageContainer(EngineContainer):
         request = self._request(engine.version, network, secrets)
         if self._local_image:
             request["Image"] = self._local_image
+        await self._kept.apply(engine, request)
         query = {"name": container_name(self._task)}
         answer = await engine.api.call(
             "POST", "/containers/create", request, query=query, timeout=CREATE_TIMEOUT
         )
         self._id = str(answer["Id"])
-        warnings = tuple(map(str, answer.get("Warnings") or ()))
+        warnings = (*map(str, answer.get("Warnings") or ()), *self._kept.warnings)
         self.observed = Observed(state=State.CREATED, container_id=self._id, warnings=warnings)
         await self._wiring.add_networks(self._id, network)
 
@@ -267,6 +270,9 @@ class ImageContainer(EngineContainer):
         before = self._engine.state.value
         try:
             try:
+                if self._kept.stop_waiting():
+                    await self.remove()
+                    await self._create()
                 await self._start()
             except EngineError as error:
                 if error.code != NOT_FOUND:
@@ -500,6 +506,8 @@ class ImageContainer(EngineContainer):
                     raise
         self._id = self._pause_id = ""
         self.observed = None
+        with contextlib.suppress(SwarmError):  # The search for strays also finds it.
+            await remove_image(await self._engine.require(), self._task.id)
         await asyncio.to_thread(self._secrets.remove)
         # Compatibility with 0.1: it kept each task's name resolution files here.
         name_files = self._host.settings.state_dir / "tasks" / self._key

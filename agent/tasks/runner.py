@@ -306,6 +306,7 @@ class TaskRunner:
                     self._tasks[task.id].update(None)
             known = (*self._tasks, *(task.id for task in session.tasks()))
             remove_others(self._host.settings.run_dir, set(map(workload_id, known)))
+            await self._delete_stray_images()
             if engine.value != seen:
                 continue
             if networks.running is None:
@@ -317,6 +318,15 @@ class TaskRunner:
                 await engine.changed(CLEANUP_SECONDS)
                 if self._may_have_strays or engine.value != seen:
                     break
+
+    async def _delete_stray_images(self) -> None:
+        if not self._host.engine.can_run:
+            return
+        from agent.tasks.kept_files import remove_stray_images  # It loads the HTTP library.
+
+        with contextlib.suppress(SwarmError):  # The next search tries again.
+            engine = await self._host.engine.require()
+            await remove_stray_images(engine, lambda task_id: task_id in self._tasks)
 
     async def _existing_tasks(self) -> list[tuple[Task, bool]]:
         """Return the tasks that have a container on this host, as (task, has_image) pairs."""
