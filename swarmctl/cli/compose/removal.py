@@ -16,8 +16,8 @@ from swarm.errors import ConflictError, InvalidArgumentError, NotFoundError, Pre
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.cli.api import path
 from swarmctl.cli.compose.deployed import DeployedProject
-from swarmctl.cli.compose.stopping import Stopper, may_run
 from swarmctl.cli.compose.volumes import Volumes
+from swarmctl.cli.deploy.stopping import Stopper, may_run
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.wait import POLL_INTERVAL
 from swarmctl.deploy.dependencies import with_dependents

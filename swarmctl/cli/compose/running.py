@@ -17,10 +17,10 @@ from swarm.docker.convert import to_json
 from swarm.errors import NotFoundError, PreconditionError, UnimplementedError
 from swarm.reports.rollout import RolloutKind, RolloutPhase, RolloutReport, SlotPhase
 from swarmctl.cli.compose.deployed import DeployedProject
-from swarmctl.cli.compose.stopping import Stopper
 from swarmctl.cli.deploy.lock import old_manager_advice
 from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.state import read_state
+from swarmctl.cli.deploy.stopping import Stopper
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.deploy.dependencies import dependencies_among
 from swarmctl.deploy.model import StackService

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarm.model import Node, NodeState, NodeStatus, Task, TaskState, TaskStatus
-from swarmctl.cli.compose import stopping
+from swarmctl.cli.deploy import stopping
 
 
 class Listings:
