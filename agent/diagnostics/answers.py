@@ -21,7 +21,12 @@ from agent.diagnostics.disks import DiskUsage
 from agent.diagnostics.endpoints import describe_endpoint, find_clients, parse_address
 from agent.diagnostics.foreign_answers import ForeignAnswers, locate
 from agent.diagnostics.host_checks import check_host
-from agent.diagnostics.inventory import find_listeners, find_paths, find_volumes
+from agent.diagnostics.inventory import (
+    find_compose_services,
+    find_listeners,
+    find_paths,
+    find_volumes,
+)
 from agent.diagnostics.listeners import listeners
 from agent.diagnostics.packet_answers import PacketAnswers
 from agent.diagnostics.project_volumes import find_project_volumes, remove_volumes
@@ -399,7 +404,9 @@ class Answers:
             filled, empty = await on_disk(find_paths, question.paths)
             facts = replace(facts, filled_paths=filled, empty_paths=empty)
         try:
-            return replace(facts, volumes=await find_volumes(self._member.engine, question.volumes))
+            volumes = await find_volumes(self._member.engine, question.volumes)
+            services = await find_compose_services(self._member.engine, question.compose_project)
+            return replace(facts, volumes=volumes, compose_services=services)
         except SwarmError as error:
             return replace(facts, volumes_error=str(error))
 

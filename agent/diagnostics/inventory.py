@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import stat
 from collections.abc import Collection, Iterable
@@ -14,7 +15,8 @@ from agent.engines.host import EnginePhase, HostEngine
 from agent.linux import sockets
 from agent.networks import Attachment
 from agent.ports.hostports import HostPort
-from swarm.contract import GOSSIP_PORT, TASK_LABEL
+from swarm.contract import GOSSIP_PORT, PROJECT_LABEL, TASK_LABEL
+from swarm.docker.compose_labels import SERVICE_LABEL, compose_project, is_one_off
 from swarm.reports.facts import ListenerFacts, VolumeFacts
 
 MAX_WRITERS: Final = 10
@@ -44,6 +46,20 @@ async def find_volumes(engine: HostEngine, names: Collection[str]) -> tuple[Volu
         )
         for name in sorted(by_name.keys() & set(names))
     )
+
+
+async def find_compose_services(engine: HostEngine, project: str) -> tuple[str, ...]:
+    """Return a project's services that run under plain Compose, or may have data there."""
+    if not project or engine.state.value.phase is EnginePhase.ABSENT:
+        return ()
+    query = {"all": "1", "filters": json.dumps({"label": [f"{PROJECT_LABEL}={project}"]})}
+    services = set()
+    for container in await engine.call("GET", "/containers/json", query=query) or ():
+        labels = container.get("Labels") or {}
+        matters = container["State"] == "running" or container.get("Mounts")
+        if matters and compose_project(labels) == project and not is_one_off(labels):
+            services.add(labels.get(SERVICE_LABEL, ""))
+    return tuple(sorted(services))
 
 
 def find_paths(paths: Iterable[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:

@@ -118,6 +118,7 @@ class InventoryQuestion:
     paths: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
     ports: tuple[int, ...] = ()
+    compose_project: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -413,6 +414,7 @@ class InventoryFacts:
     volumes_error: str = ""
     filled_paths: tuple[str, ...] = ()
     empty_paths: tuple[str, ...] = ()
+    compose_services: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
 
 
