@@ -71,9 +71,10 @@ class Api:
         target: str,
         body: object = None,
         headers: Mapping[str, str] | None = None,
+        timeout: float = CALL_TIMEOUT,
     ) -> Any:
         """Send a request and return the JSON response, or None if the body is empty."""
-        return _json(self._send(method, target, body, headers=headers))
+        return _json(self._send(method, target, body, timeout, headers))
 
     def stream(self, target: str) -> BinaryIO:
         """GET a path without a timeout, and return the response body as a stream.

@@ -7,16 +7,18 @@ for a node that cannot be asked.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
 
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
 from swarm.contract import STICKY_LABEL
+from swarm.docker.replica_volumes import ADOPTED_LABEL
 from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_local_data
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.model import ClusterState, Stack, StackService
-from swarmctl.deploy.specs import is_global, labels_of, may_run_on, mounts_of
+from swarmctl.deploy.specs import is_global, is_job, labels_of, may_run_on, mounts_of
 
 
 def local_data(spec: ServiceSpec) -> dict[str, str]:
@@ -26,6 +28,17 @@ def local_data(spec: ServiceSpec) -> dict[str, str]:
 
 def may_leave_data(spec: ServiceSpec) -> bool:
     return boolean_of(labels_of(spec), STICKY_LABEL) is False
+
+
+def has_adopted_volumes(spec: ServiceSpec, cluster: ClusterState) -> bool:
+    """Return whether this node has anonymous volumes from Compose that a service is to get."""
+    if is_global(spec) or may_leave_data(spec):
+        return False
+    if is_job(spec) and not local_data(spec):  # A job keeps only the volumes that its file lists.
+        return False
+    own = re.compile(rf"{re.escape(spec.annotations.name)}_[0-9a-f]{{8}}_[0-9a-z]+")
+    links = (name for name, labels in cluster.volumes.items() if ADOPTED_LABEL in labels)
+    return any(map(own.fullmatch, links))
 
 
 def named_volumes(*specs: ServiceSpec) -> set[str]:

@@ -19,7 +19,13 @@ from swarm.reports.restore import is_lost, replace_command
 from swarm.scheduler.constraints import has_platform
 from swarm.settings import devices
 from swarm.settings.label_values import is_on
-from swarmctl.deploy.data import local_data, locate_data, may_leave_data, named_volumes
+from swarmctl.deploy.data import (
+    has_adopted_volumes,
+    local_data,
+    locate_data,
+    may_leave_data,
+    named_volumes,
+)
 from swarmctl.deploy.home_moves import check_new_home
 from swarmctl.deploy.host_ties import host_address, host_need, is_for_several_hosts, project_path
 from swarmctl.deploy.lifecycle import replicas_of
@@ -45,7 +51,9 @@ def place(project: Project, stack: Stack, cluster: ClusterState) -> None:
     for group in _volume_groups(stack):
         is_spread = _is_spread(project, group)
         data_nodes = locate_data(stack, cluster, group, is_spread=is_spread)
-        choice = _choose_nodes(project, cluster, group, data_nodes)
+        adopting = _choose_adopted(cluster, group)
+        data_nodes |= adopting.nodes if adopting else set()
+        choice = _choose_nodes(project, cluster, group, data_nodes) or adopting
         for service in group:
             service.data_nodes = data_nodes
             _check_host_address(stack, cluster, service, choice.nodes if choice else data_nodes)
@@ -127,6 +135,18 @@ def _is_spread(project: Project, group: list[StackService]) -> bool:
     spec = group[0].spec
     is_wanted = bool(spec.task.placement.max_replicas) or STICKY_LABEL in labels_of(spec)
     return len(group) == 1 and replicas_of(project.services[group[0].key]) > 1 and is_wanted
+
+
+def _choose_adopted(cluster: ClusterState, group: list[StackService]) -> _Choice | None:
+    """Choose this node for services that adopt volumes from Compose, until that is their home."""
+    here = {cluster.node_id}
+    for service in group:
+        homes = cluster.homes.get(service.name)
+        is_job_here = is_job(service.spec) and homes == here  # Removing its pin would run it again.
+        if (not homes or is_job_here) and has_adopted_volumes(service.spec, cluster):
+            reason = f"{service.key} has anonymous volumes from Compose"
+            return _Choice(here, reason, is_for_start=not is_job(service.spec))
+    return None
 
 
 def _choose_nodes(

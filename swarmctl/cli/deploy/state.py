@@ -85,8 +85,11 @@ def read_state(
     )
 
 
-def question_about(project: Project) -> InventoryQuestion | None:
-    """Return the question about a project's volumes and ports, unless it has neither."""
+def question_about(project: Project, *, is_new: bool = False) -> InventoryQuestion | None:
+    """Return the question about a project's volumes, ports and containers under Compose.
+
+    A project with neither volumes nor ports needs one only if it has no release yet.
+    """
     volumes = tuple(volume["name"] for volume in project.config.get("volumes", {}).values())
     ports = set()
     for service in project.services.values():
@@ -94,9 +97,10 @@ def question_about(project: Project) -> InventoryQuestion | None:
             number = str(port.get("published", "")).partition("-")[0]
             if number.isdecimal() and int(number) <= _MAX_PORT:
                 ports.add(int(number))
-    if not volumes and not ports:
+    if not (volumes or ports or is_new):
         return None
-    return InventoryQuestion(volumes=volumes, ports=tuple(sorted(ports)[:MAX_CHECKED_PORTS]))
+    checked = tuple(sorted(ports)[:MAX_CHECKED_PORTS])
+    return InventoryQuestion(volumes=volumes, ports=checked, compose_project=project.name)
 
 
 def _ask_nodes(client: Client, question: InventoryQuestion | None) -> dict[str, InventoryFacts]:
