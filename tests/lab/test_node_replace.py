@@ -1,4 +1,6 @@
-"""No replica starts on a lost node's successor without its data, unless the operator is told."""
+"""No replica starts on a lost node's successor without its data."""
+
+import re
 
 import pytest
 from support.docker.docker_clients import docker_lab
@@ -31,12 +33,22 @@ def test_the_successor_is_asked_for_each_replicas_volume(tmp_path):
         shell("swarm leave --force; swarm restore --passphrase-file phrase backup")
         shell("docker container prune -f; docker volume rm data2 data3; docker volume create data2")
 
-        refusal = shell("! swarm node replace m1 self")
-        assert "empty on m1: data2\n" in refusal
-        assert "m1 lacks the data in data3, so nothing was moved" in refusal
+        new = shell("docker info --format {{.Swarm.NodeID}}").strip()
+        objections = "m1 lacks the data in data3; these are empty on m1: data2, so nothing was"
+        assert objections in shell("! swarm node replace m1 self")
+        assert objections in shell(f"! swarm service release db.1 db.2 db.3 --to {new}")
+        shell("docker run --rm -v data3:/data busybox touch /data/file")
+        assert "these are empty on m1: data2," in shell("! swarm node replace m1 self")
         assert "available" not in shell("swarm service homes")
-        forced = shell("swarm node replace --force m1 self")
-        assert "Warning: m1 lacks the data in data3" in forced
-        assert "Warning: gone was removed" in forced
-        shell(forced.partition("remove the lost node: ")[2].splitlines()[0])
+
+        shell("docker run --rm -v data2:/data busybox touch /data/file")
+        shell(f"swarm service release db.2 --to {new}")
+        moved = shell("swarm node replace m1 self")
+        assert "their homes stay (gone)" in moved
+        assert "available" not in shell("swarm service homes gone")
+        shell(moved.partition("remove the lost node: ")[2].splitlines()[0])
         eventually(lambda: len(shell("docker ps -q").split()), 3)
+        (command,) = re.findall("'(swarm node replace .*)'", moved)
+        shell("! " + command.replace("NODE --force", "self"))
+        shell(command.replace("NODE", "self"))
+        assert "available" in shell("swarm service homes gone")

@@ -6,25 +6,23 @@ from collections.abc import Collection, Iterator, Sequence
 
 import click
 
-from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1.slots_pb2 import CheckMoveRequest, FollowSuccessorRequest
 from swarm.client import Client
-from swarm.docker.task_templates import expand_container
-from swarm.errors import NotFoundError, PreconditionError, UnavailableError, UnimplementedError
-from swarm.model import Node, NodeDescription, Service, SlotHome, Task
-from swarm.reports.facts import InventoryFacts, InventoryQuestion, Question
-from swarm.reports.restore import is_lost
+from swarm.errors import NotFoundError, PreconditionError, UnimplementedError
+from swarm.model import Node, Service, SlotHome
+from swarm.reports.restore import is_lost, replace_command
 from swarm.scheduler.constraints import satisfies
 from swarm.settings.compose import PINNED_NODE
-from swarm.settings.local_data import is_local_data, is_sticky
+from swarm.settings.local_data import is_sticky
 from swarm.settings.pins import pin_of, with_moved_pin
-from swarm.specs import mounts_of, placement_of, restart_policy_of
+from swarm.specs import placement_of, restart_policy_of
 from swarm.util.lookup import lookup
 from swarmctl.cli.parsing.completion import complete_nodes
 from swarmctl.cli.parsing.options import flag, pass_client
 from swarmctl.cli.printing.output import print_warning, printable
 from swarmctl.cli.services.move_check import check_move, refuse_or_warn
-from swarmctl.diagnose.nodes import Nodes
+from swarmctl.cli.services.move_data import data_objections, data_of
+from swarmctl.text import listed
 
 
 @click.command()
@@ -37,8 +35,9 @@ def replace(client: Client, lost: str, successor: str, force: bool) -> None:
 
     The lost node's sticky replicas move there, and so do the services that 'swarm deploy' has
     pinned to it. Your own constraints stay as they are. This copies no data: first restore the
-    volumes and the mounted directories on the successor. It is refused if it lacks that data, if a
-    replica cannot run there, or if another one writes to a volume or path of the same name there.
+    volumes and the mounted directories on the successor. It is refused if one of those is missing
+    or empty, if a replica cannot run there, or if another one writes to a volume or path of the
+    same name there.
     """
     nodes = client.nodes()
     services = client.services()
@@ -51,18 +50,20 @@ def replace(client: Client, lost: str, successor: str, force: bool) -> None:
     for service in moving:
         key = service.spec.annotations.name, old
         slots = [home.slot for home in homes if (home.service, home.node_id) == key]
-        sources.update(_data_of(service, slots, new))
+        has_run = bool(slots) or not is_sticky(service.spec)
+        for slot in slots or [1]:
+            sources.update(data_of(service, slot, new, has_run=has_run))
     question = CheckMoveRequest(lost_node_id=old, node_id=new.id)
     objections = list(check_move(client, question).objections)
     remedies = [_remedy(moving, old, new)] if objections else []
-    try:
-        _require_data(client, new, sources)
-    except (PreconditionError, UnavailableError) as error:
-        objections.append(str(error))
+    if lacks := data_objections(client, new, sources):
+        objections += lacks
         remedies.append("restore the data there")
     refuse_or_warn(objections, " and ".join(remedies), force=force)
-    for name in sorted(names.difference(service.spec.annotations.name for service in moving)):
-        print_warning(f"{name} was removed, so check the successor's data before you recreate it")
+    removed = names.difference(service.spec.annotations.name for service in moving)
+    if removed and not force:
+        _leave_homes(removed, old, is_all=not moving)
+        names -= removed
     for name in sorted(names):
         request = FollowSuccessorRequest(service=name, lost_node_id=old, successor_id=new.id)
         try:
@@ -85,6 +86,17 @@ def tied_to(node_id: str, services: Sequence[Service], homes: Sequence[SlotHome]
     names = {home.service for home in homes if home.node_id == node_id}
     specs = [service.spec for service in services]
     return names | {spec.annotations.name for spec in specs if pin_of(spec) == node_id}
+
+
+def _leave_homes(removed: Collection[str], old: str, *, is_all: bool) -> None:
+    """Say that the homes of removed services stay. That is an error if nothing else moves."""
+    text = (
+        f"the data of removed services cannot be checked, so their homes stay ({listed(removed)}):"
+        f" once you have restored it, run '{replace_command(old)} --force'"
+    )
+    if is_all:
+        raise PreconditionError(text)
+    print_warning(text)
 
 
 def _remedy(moving: Sequence[Service], old: str, new: Node) -> str:
@@ -123,60 +135,6 @@ def _find_successor(name: str, nodes: Sequence[Node]) -> Node:
     if node is None:
         raise NotFoundError(f"no node {name} is up: see 'swarm node ls'")
     return node
-
-
-def _data_of(service: Service, slots: Sequence[int], node: Node) -> Iterator[str]:
-    """Yield the local volumes and host paths that a service expects on a node.
-
-    A sticky service without a home has never run, so it has written nothing yet.
-    """
-    spec = service.spec
-    is_new = is_sticky(spec) and not slots
-    mounts = [mount for mount in mounts_of(spec.task) if mount.read_only or not is_new]
-    container = specs_pb2.ContainerSpec(mounts=mounts)
-    for slot in slots or [1]:
-        task = Task(
-            id="task",
-            service_id=service.id,
-            node_id=node.id,
-            slot=slot,
-            service_annotations=spec.annotations,
-        )
-        for mount in expand_container(
-            container, task, node.description or NodeDescription()
-        ).mounts:
-            mount.read_only = False
-            options = mount.volume_options.driver_config.options
-            if "bind" in options.get("o", "") and "device" in options:
-                yield options["device"]
-            elif mount.type == specs_pb2.MOUNT_TYPE_BIND or is_local_data(mount):
-                yield mount.source
-
-
-def _require_data(client: Client, node: Node, sources: Collection[str]) -> None:
-    """Raise PreconditionError if a node lacks volumes or paths, and warn of the empty ones."""
-
-    def ask(question: InventoryQuestion) -> InventoryFacts:
-        (answer,) = nodes.ask(Question(inventory=question), node.id)
-        facts = answer.facts.inventory
-        if facts is None or facts.volumes_error:
-            reason = facts.volumes_error if facts else answer.why_unanswered
-            raise UnavailableError(f"{node.hostname} cannot be asked for its data ({reason})")
-        return facts
-
-    if not sources:
-        return
-    nodes = Nodes(client)
-    paths = {source: source for source in sources if source.startswith("/")}
-    volumes = ask(InventoryQuestion(volumes=tuple(set(sources) - paths.keys()))).volumes
-    paths |= {volume.name: volume.mountpoint for volume in volumes if not volume.options}
-    facts = ask(InventoryQuestion(paths=tuple(paths.values())))
-    empty = {source for source, path in paths.items() if path in facts.empty_paths}
-    if empty:
-        print_warning(f"these are empty on {node.hostname}: {', '.join(sorted(empty))}")
-    found = {*empty, *facts.filled_paths, *(volume.name for volume in volumes)}
-    if missing := set(sources) - found:
-        raise PreconditionError(f"{node.hostname} lacks the data in {', '.join(sorted(missing))}")
 
 
 def _warnings(service: Service, old: Node, new: Node, moved: Collection[str]) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import click
@@ -9,7 +10,7 @@ import click
 from swarm.api.overswarm.v1 import slots_pb2
 from swarm.client import Client
 from swarm.errors import NotFoundError
-from swarm.model import NodeState
+from swarm.model import NodeState, SlotHome
 from swarm.reports.homes import status_of
 from swarm.util.lookup import lookup
 from swarmctl.cli.api import Api
@@ -17,6 +18,7 @@ from swarmctl.cli.parsing.completion import complete_nodes
 from swarmctl.cli.parsing.options import flag, list_options, option, pass_api, pass_client
 from swarmctl.cli.printing.output import ListOptions, print_warning, printable
 from swarmctl.cli.services.move_check import check_move, refuse_or_warn
+from swarmctl.cli.services.move_data import data_objections, data_to_bring
 from swarmctl.cli.services.wait import wait_options, wait_until_converged
 
 _COLUMNS: Final = {"Name": "SLOT", "Node": "NODE", "NodeID": "NODE ID", "Status": "STATUS"}
@@ -74,8 +76,8 @@ def release(client: Client, targets: tuple[str, ...], to: str | None, force: boo
 
     This copies no data. Copy a replica's volumes first, and name the node that has them with --to.
     Without --to, the replica may start on any node, without its data. Either way, it then stays on
-    its new node. A node is refused if the replica cannot run there, or if another replica writes
-    to a volume or path of the same name there.
+    its new node. A node is refused if it lacks the data, if the replica cannot run there, or if
+    another replica writes to a volume or path of the same name there.
     """
     slots = list(map(_parse_slot, targets))
     node_id = _find_node(client, to) if to else ""
@@ -83,8 +85,11 @@ def release(client: Client, targets: tuple[str, ...], to: str | None, force: boo
     question = slots_pb2.CheckMoveRequest(slots=names, node_id=node_id, force=force)
     verdict = check_move(client, question)
     advice = "correct that or choose another node" if to else "add a node or make one suitable"
-    refuse_or_warn(verdict.objections, advice, force=force)
     stored = {(home.service, home.slot): home for home in client.cluster().slot_homes}
+    lacks = _data_objections(client, slots, stored, node_id) if to else []
+    if lacks and not verdict.objections:
+        advice = "copy the data there"
+    refuse_or_warn([*verdict.objections, *lacks], advice, force=force)
     for target, (service, slot), new_home in zip(targets, slots, verdict.node_ids, strict=True):
         home = stored.get((service, slot))
         if not to and home and home.node_id:
@@ -97,6 +102,24 @@ def release(client: Client, targets: tuple[str, ...], to: str | None, force: boo
         )
         client.slots.ReleaseSlot(request)
         click.echo(target)
+
+
+def _data_objections(
+    client: Client,
+    slots: Sequence[tuple[str, int]],
+    homes: Mapping[tuple[str, int], SlotHome],
+    node_id: str,
+) -> list[str]:
+    """Return why slots that have a home might start on another node without their data."""
+    nodes = {node.id: node for node in client.nodes()}
+    services = client.services()
+    sources: set[str] = set()
+    for name, slot in slots:
+        service = lookup("service", name, services, lambda it: (it.id, it.spec.annotations.name))
+        home = homes.get((service.spec.annotations.name, slot)) if service else None
+        if service and home and home.node_id != node_id:
+            sources |= data_to_bring(client, service, slot, nodes.get(home.node_id), nodes[node_id])
+    return data_objections(client, nodes[node_id], sources)
 
 
 def _parse_slot(target: str) -> tuple[str, int]:

@@ -63,11 +63,15 @@ async def test_a_release_is_refused_as_a_whole(site):
     await site.create("db", "lost1 lost1 lost2")
     status, err = await site.run("service release db.1 db.3 --to w1")
     assert (status, site.homes()) == (1, "lost1 lost1 lost2")
-    assert "db.3 and db.1 would both write to data on w1, so nothing was moved" in err
+    assert "db.3 and db.1 would both write to data on w1; " in err
     assert (await site.run("service release db.1 db.9 --to w1"))[0] == 1
     assert site.homes() == "lost1 lost1 lost2"
 
-    assert await site.run("service release db.1 db.2 --to w1") == (0, "")
+    status, err = await site.run("service release db.1 db.2 --to w1")
+    assert (status, site.homes()) == (1, "lost1 lost1 lost2")
+    assert "w1 cannot be asked for its data" in err
+    assert "both write" not in err
+    assert (await site.run("service release db.1 db.2 --to w1 --force"))[0] == 0
     status, err = await site.run("service release db.3")
     assert (status, site.homes()) == (0, "w1 w1 w2")
     assert "db.3 goes to w2" in err
