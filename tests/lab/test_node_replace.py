@@ -37,11 +37,11 @@ def test_the_successor_is_asked_for_each_replicas_volume(tmp_path):
         objections = "m1 lacks the data in data3; these are empty on m1: data2, so nothing was"
         assert objections in shell("! swarm node replace m1 self")
         assert objections in shell(f"! swarm service release db.1 db.2 db.3 --to {new}")
-        shell("docker run --rm -v data3:/data busybox touch /data/file")
+        shell("docker run --rm -v data3:/data busybox sh -c 'echo >/data/file'")
         assert "these are empty on m1: data2," in shell("! swarm node replace m1 self")
         assert "available" not in shell("swarm service homes")
 
-        shell("docker run --rm -v data2:/data busybox touch /data/file")
+        shell("docker run --rm -v data2:/data busybox sh -c 'echo >/data/file'")
         shell(f"swarm service release db.2 --to {new}")
         moved = shell("swarm node replace m1 self")
         assert "their homes stay (gone)" in moved
