@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import signal
 import time
@@ -16,7 +17,7 @@ from agent.api.errors import Context
 from agent.diagnostics.answers import Answers
 from agent.engines.detect import find_engine
 from agent.lifecycle.side_jobs import SIDE_JOBS
-from agent.member import addressing, admission, departure
+from agent.member import addressing, admission, backup, departure
 from agent.member.member import Member
 from agent.member.settings import AddressOptions
 from agent.networks import Attachment, NetnsOwner
@@ -170,6 +171,13 @@ class LocalService:
             self._member, options, request.backup, request.passphrase, state=request.state
         )
         return local_pb2.RestoreResponse(node_id=info.node_id)
+
+    async def TryRestore(
+        self, request: local_pb2.TryRestoreRequest, _: Context
+    ) -> local_pb2.TryRestoreResponse:
+        state = await asyncio.to_thread(backup.unseal, request.backup, request.passphrase)
+        contents = await asyncio.to_thread(backup.try_restore, state)
+        return local_pb2.TryRestoreResponse(contents=contents)
 
     async def SetMigration(
         self, request: local_pb2.SetMigrationRequest, _: Context

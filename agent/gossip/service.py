@@ -8,6 +8,7 @@ expires while its answer is unread. Each stream has a task of its own.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import random
@@ -68,7 +69,8 @@ class Gossip:
         members_changed: an event that is set when a member joins or departs. The caller clears it.
         on_direct: called with what a member has passed to :meth:`send_direct`. It may raise
             WireError.
-        intercept: sees each datagram first, and returns True for one that is not gossip.
+        intercept: sees each datagram first. It returns None for gossip, and otherwise a reply,
+            which may be empty.
     """
 
     def __init__(
@@ -100,7 +102,7 @@ class Gossip:
         self._log = log.bind(node=self.node_name)
         self._on_change = on_change
         self.on_direct: Callable[[bytes], None] = lambda _: None
-        self.intercept: Callable[[bytes], bool] = lambda _: False
+        self.intercept: Callable[[bytes], bytes | None] = lambda _: None
         self.members_changed = asyncio.Event()
         self._ready = asyncio.Event()
         self._member_changes = 0
@@ -331,9 +333,13 @@ class Gossip:
                 return
             self._traffic["datagrams_received"] += 1
             self._traffic["datagram_bytes_received"] += len(data)
-            if not self.intercept(data):
+            reply = self.intercept(data)
+            if reply is None:
                 self._node.receive_packet(data, sender[0], sender[1], self._now())
                 self._send_outputs()
+            elif reply:
+                with contextlib.suppress(OSError):  # The sender asks again.
+                    self._datagrams.sendto(reply, sender)
 
     def _report_changes(self) -> None:
         for change in self._node.take_changes():

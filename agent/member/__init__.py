@@ -12,6 +12,7 @@ Start with ``member``, then read ``RunningMember.run``, which shows the order of
 - ``parts``: the components that reach the host, which the simulation replaces.
 - ``gossiping``: seeds gossip, and passes its members to the session and the data plane.
 - ``restored_manager``, ``restore_notice``: lead nodes to a manager that was restored elsewhere.
+- ``live_swarm``, ``last_contact``: keep a restore away from a swarm that is still running.
 - ``cleanup``: removes the kernel objects of a node that leaves while its data plane is down.
 - ``manager``, ``manager_client``: supervise and call the manager process of a manager node.
 - ``join``, ``certificate``, ``renewal``: obtain a certificate and keep it valid.

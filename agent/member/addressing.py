@@ -73,6 +73,7 @@ async def reconnect(member: Member, remotes: Sequence[str]) -> None:
     async with member.changing:
         member.status.require_member(NOT_IN_SWARM)
         await member.pause_running()
+        member.state_dir.learn_contact(0.0)  # A restored manager then accepts this node.
         known = [peer for peer in member.state_dir.managers if peer.node_id]
         await member.state_dir.save_managers((*peers, *known))
         if member.manager is not None:

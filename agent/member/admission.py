@@ -15,7 +15,7 @@ import structlog
 
 from agent.engines.cni.files import RuntimeFiles
 from agent.linux.nftables_version import version_problem
-from agent.member import backup, departure, recovery
+from agent.member import backup, departure, live_swarm, recovery
 from agent.member import join as joining
 from agent.member.address import Addresses
 from agent.member.addressing import choose_addresses, move, with_addresses
@@ -96,25 +96,26 @@ async def restore(
 ) -> MemberInfo:
     """Restore a cluster with this node as its only manager.
 
-    The source is the encrypted backup ``sealed``, or the compressed ``state`` if that is given.
+    The source is the encrypted backup ``sealed``, or the compressed ``state`` of a migration.
     """
     async with member.changing:
         if member.info is not None:
             raise PreconditionError(ALREADY_MEMBER)
-        if state:
+        is_migration = bool(state)
+        if is_migration:
             state = await asyncio.to_thread(backup.inflate, state)
         else:
             _refuse_during_migration(member)
             state = await asyncio.to_thread(backup.unseal, sealed, passphrase)
+            await live_swarm.refuse_if_running(await asyncio.to_thread(backup.try_restore, state))
         addresses, _ = await choose_first_addresses(options, member.settings.engine)
         async with _all_or_nothing(member):
             await member.state_dir.save_backup(state)
             await member.state_dir.save_manager_config(restore_config(options, addresses))
             await member.role.start_manager().ready(max(START_TIMEOUT, member.min_timeout))
-            # The other nodes do not know this manager. Those whose gossip keys still match
-            # find it in gossip, and it sends all of them a notice.
-            nodes = await member.manager_client.node_addresses()
-            member.run_dir.save_members((address, GOSSIP_PORT) for address in nodes)
+            if is_migration:  # The nodes of a backup get a notice instead, and may stay away.
+                nodes = await member.manager_client.node_addresses()
+                member.run_dir.save_members((address, GOSSIP_PORT) for address in nodes)
             return await _enter_as_manager(member, addresses)
 
 

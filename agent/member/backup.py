@@ -1,4 +1,4 @@
-"""Encrypts and decrypts backups with a passphrase.
+"""Encrypts and decrypts backups with a passphrase, and tests what they hold.
 
 A backup contains the private key of the cluster's CA, so it must never be stored in plaintext.
 """
@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import subprocess
+import sys
 import unicodedata
 import zlib
 from typing import Final
@@ -15,12 +17,15 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from swarm.errors import ExhaustedError, InvalidArgumentError, PermissionDeniedError
+from swarm.api.overswarm.v1.backup_pb2 import BackupContents
+from swarm.errors import DeadlineError, ExhaustedError, InvalidArgumentError, PermissionDeniedError
 from swarm.util.text import BOM
 
 MIN_PASSPHRASE: Final = 8
 MAX_STATE: Final = 1 << 30
 """Maximum size of the cluster state in a backup, in bytes."""
+TRIAL_TIMEOUT: Final = 240.0
+"""Timeout for restoring a state in memory, in seconds."""
 
 _HEADER: Final = b"overswarm backup 1\n"
 _SALT: Final = 16
@@ -85,6 +90,28 @@ def inflate(compressed: bytes) -> bytes:
     if not decompressor.eof:
         raise InvalidArgumentError("the state of the swarm is damaged: it is truncated")
     return state
+
+
+def try_restore(state: bytes) -> BackupContents:
+    """Have the manager's code restore a cluster's state in memory, and return what it holds.
+
+    Raises:
+        InvalidArgumentError: it cannot be restored.
+        DeadlineError: that takes too long.
+    """
+    command = [sys.executable, "-P", "-m", "manager.process.trial_restore"]
+    try:
+        done = subprocess.run(
+            command, input=state, capture_output=True, timeout=TRIAL_TIMEOUT, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise DeadlineError(f"the backup did not load within {TRIAL_TIMEOUT:.0f} s") from error
+    if done.returncode:
+        reason = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise InvalidArgumentError(
+            f"the backup cannot be restored: {reason or f'status {done.returncode}'}"
+        )
+    return BackupContents.FromString(done.stdout)
 
 
 def _normalize(passphrase: str) -> str:

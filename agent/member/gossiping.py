@@ -59,7 +59,7 @@ log = structlog.get_logger(component="member")
 class Gossiping:
     """Runs gossip for the node's networks.
 
-    ``intercept`` takes the datagrams on the gossip port that are not gossip.
+    ``intercept`` takes the datagrams on the gossip port that are not gossip, and returns replies.
 
     Attributes:
         gossip: None while it does not run.
@@ -71,7 +71,7 @@ class Gossiping:
         settings: Options,
         info: MemberInfo,
         session: Session,
-        intercept: Callable[[bytes], bool],
+        intercept: Callable[[bytes], bytes | None],
         parts: MemberParts = MEMBER_PARTS,
     ) -> None:
         self._parts = parts
@@ -169,13 +169,15 @@ class Gossiping:
         """Seed a sole manager's gossip with other nodes, which may not know its new address.
 
         The saved members are not enough: a reboot deletes them, and they may have new addresses,
-        too.
+        too. Nodes that have not connected since a restore are left out: if their swarm still runs,
+        it would send traffic to this node's tasks.
         """
         if not self._info.manager or self._info.others(self._session.managers) or _others(gossip):
             return
         with contextlib.suppress(SwarmError):
             manager = self._parts.manager_client(self._settings.run_dir, status=None)
             nodes = set(await manager.node_addresses())
+            nodes -= set(await manager.node_addresses(only_unseen=True))
             nodes.discard(self._info.addresses.advertise)
             chosen = random.sample(sorted(nodes), min(len(nodes), MAX_NODE_SEEDS))
             seeds = (*self._last_members, *((address, GOSSIP_PORT) for address in chosen))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
@@ -28,6 +29,7 @@ from agent.member.stop_orders import KeeperBriefer
 from agent.member.waits import MemberWaits
 from agent.networks import Networks
 from agent.runtime.runtime import Runtime
+from swarm.api.overswarm.v1.backup_pb2 import ClusterState
 from swarm.errors import HostError, PreconditionError, SwarmError
 from swarm.util.backoff import Backoff
 
@@ -196,6 +198,9 @@ class Member:
         self.status.require_manager()
         await self.waits.for_manager()
         state = await self.manager_client.export_state()
+        managers = [peer.addr for peer in self.state_dir.managers]
+        # Parsing merges concatenated messages.
+        state += ClusterState(managers=managers, created_at=time.time_ns()).SerializeToString()
         return await asyncio.to_thread(backup.seal, state, passphrase)
 
     async def set_migration(self, notice: str, min_timeout: float = 0.0) -> None:

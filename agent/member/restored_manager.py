@@ -1,7 +1,8 @@
 """Brings a node and a manager that was restored at a new address together.
 
 The manager's node sends a :mod:`notice <agent.member.restore_notice>` to the nodes in the backup.
-A worker without a session follows it. Any other node tells the operator what to do.
+A worker without a session follows it, though the manager :mod:`may refuse it
+<agent.member.last_contact>`. Any other node tells the operator what to do.
 """
 
 from __future__ import annotations
@@ -136,7 +137,10 @@ class RestoreWatcher:
                 f"The swarm was restored on {notice.address}: to delete this manager's state"
                 f" and continue as a worker, run '{command}'"
             )
-        return f"The swarm was restored on {notice.address}: check that this node can reach it"
+        remedy = "check that this node can reach it"
+        if notice.address in self._accepting:
+            remedy = f"to move this node there, run '{command}'"
+        return f"The swarm was restored on {notice.address}: {remedy}"
 
     def session_changed(self, event: SessionEvent) -> None:
         match event:

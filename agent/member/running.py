@@ -32,6 +32,7 @@ from agent.member.certificate import expiry_problem, is_manager
 from agent.member.describe import describe
 from agent.member.engine import EngineWatcher
 from agent.member.gossiping import Gossiping
+from agent.member.last_contact import LastContact
 from agent.member.nat import NatCheck
 from agent.member.parts import MEMBER_PARTS, MemberParts
 from agent.member.renewal import CertificateRenewer
@@ -53,6 +54,7 @@ from agent.session.events import (
     RootOffered,
     SessionEvent,
     SessionOpened,
+    SessionPhase,
     TaskAssigned,
     TaskRemoved,
 )
@@ -175,7 +177,13 @@ class RunningMember:
         managers = info.others(state_dir.managers)
         if info.manager:
             managers += (Peer(node_id=info.node_id, addr=info.addresses.manager),)
-        self.session = Session(
+        self._contact = LastContact(
+            info.cluster_id,
+            state_dir,
+            silence=lambda: self.session.silence,
+            has_session=lambda: self.session.phase is SessionPhase.ACTIVE,
+        )
+        self.session: Session = Session(
             SessionCore(
                 node_id=info.node_id,
                 role=NodeRole.MANAGER if info.manager else NodeRole.WORKER,
@@ -190,6 +198,7 @@ class RunningMember:
             on_event=self._on_event,
             problem=lambda: self.problem,
             keeper=lambda: briefer.contact(info),
+            silence=self._contact.silence,
         )
         self._renewer = CertificateRenewer(
             credentials,
@@ -209,7 +218,7 @@ class RunningMember:
         self._restore = parts.restore_watcher(
             info, lambda: self.credentials.root_pem, self.session.suggest
         )
-        self.gossiping = Gossiping(settings, info, self.session, self._restore.receive, parts)
+        self.gossiping = Gossiping(settings, info, self.session, self._intercept, parts)
         self._runner: asyncio.Task[None] | None = None
         self._runner_failure = ""
         self._is_leaving = False
@@ -363,6 +372,11 @@ class RunningMember:
             await self._briefer.stop_listening()
         with self._restore.listening(self.gossiping.host):
             await self._changes.until(lambda: self._node)
+
+    def _intercept(self, data: bytes) -> bytes | None:
+        """Handle a datagram about a restore, and return the reply. Return None for gossip."""
+        reply = self._contact.receive(data)
+        return b"" if reply is None and self._restore.receive(data) else reply
 
     async def _notify_unseen_nodes(self) -> None:
         await self.session.active()

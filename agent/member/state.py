@@ -10,6 +10,7 @@ In the state directory:
 - ``manager.json``: the configuration of the manager process, on manager nodes.
 - ``engine``: cached information about the container engine.
 - ``unreachable``: why NAT keeps other nodes from reaching this one, if it does.
+- ``contact``: when a manager was last heard, if a restored one has sent a notice.
 - ``migration``: the notice that commands show while ``swarm migrate`` is unfinished.
 - ``backup``: the cluster state that the manager process is about to restore.
 
@@ -76,6 +77,7 @@ ORIGIN_FILE: Final = "origin.json"
 ENGINE_FILE: Final = "engine"
 MIGRATION_FILE: Final = "migration"
 NAT_FILE: Final = "unreachable"
+CONTACT_FILE: Final = "contact"
 
 _ORIGIN: Final = ("detected", "listen_interface", "advertise_interface", "data_path_interface")
 _GOSSIP_NAME: Final = re.compile(r"(?=.*[a-f])[0-9a-f]{12}")
@@ -150,6 +152,7 @@ class StateDirectory:
         managers: the known managers.
         engine: the last known information about the container engine.
         nat_problem: why NAT keeps other nodes from reaching this one, if it does.
+        manager_heard_at: a time at which a manager answered, in seconds since the epoch, or 0.
     """
 
     def __init__(self, path: Path) -> None:
@@ -158,6 +161,7 @@ class StateDirectory:
         self.managers: tuple[Peer, ...] = ()
         self.engine = NodeDescription()
         self.nat_problem = ""
+        self.manager_heard_at = 0.0
         self._has_log_in_etcd = False
         self._probes = DiskQueue()
 
@@ -231,13 +235,15 @@ class StateDirectory:
 
     @_queued
     def load_learned(self) -> None:
-        """Load ``managers``, ``engine`` and ``nat_problem``. Damaged files count as empty."""
+        """Load what an earlier run has learned. Damaged files count as empty."""
         self.managers = self._load_managers()
         self._has_log_in_etcd = (self.path / RAFT / ETCD_STATE).exists()
         with contextlib.suppress(OSError, SwarmError):
             self.engine = codec.loads(NodeDescription, (self.path / ENGINE_FILE).read_bytes())
         with contextlib.suppress(OSError):
             self.nat_problem = (self.path / NAT_FILE).read_text(encoding="utf-8", errors="replace")
+        with contextlib.suppress(HostError):
+            self.manager_heard_at = load(float, self.path / CONTACT_FILE) or 0.0
 
     def _load_managers(self) -> tuple[Peer, ...]:
         try:
@@ -271,6 +277,11 @@ class StateDirectory:
     def learn_nat_problem(self, problem: str) -> None:
         self.nat_problem = problem
         self.disk.save("nat", lambda: _replace_or_delete(self.path / NAT_FILE, problem))
+
+    def learn_contact(self, heard_at: float) -> None:
+        self.manager_heard_at = heard_at
+        text = str(heard_at or "")
+        self.disk.save("contact", lambda: _replace_or_delete(self.path / CONTACT_FILE, text))
 
     @_queued
     def save_credentials(self, credentials: Credentials) -> None:
@@ -339,6 +350,7 @@ class StateDirectory:
         self.managers = ()
         self.engine = NodeDescription()
         self.nat_problem = ""
+        self.manager_heard_at = 0.0
         (self.path / NODE_FILE).unlink(missing_ok=True)
         if not self.path.exists():
             return

@@ -10,6 +10,7 @@ Source: SwarmKit ``agent/agent.go``, ``agent/session.go``, ``api/dispatcher.prot
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
 from collections.abc import Iterable
@@ -217,6 +218,10 @@ class SessionCore:
     def set_candidates(self, peers: tuple[Peer, ...]) -> None:
         """Set nodes that may be managers, to be tried when the known managers do not answer."""
         self._candidates = peers
+
+    def silence(self, now: float) -> float:
+        """Return the seconds since the last request that a manager has answered, or infinity."""
+        return math.inf if self._heard_at is None else now - self._heard_at
 
     def suggest(self, peer: Peer, now: float) -> None:
         """Try ``peer`` next and soon, because it is probably a manager that answers."""

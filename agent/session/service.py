@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -111,6 +113,7 @@ class Session:
         on_event: called on the event loop for each event, in order; must not block.
         problem: returns why this node cannot run tasks, for the next registration; empty if it can.
         keeper: returns how managers can reach this node's keeper, for the next registration.
+        silence: returns the seconds since a manager was last heard, or infinity.
 
     Attributes:
         changes: notified whenever the session's state may have changed.
@@ -127,6 +130,7 @@ class Session:
         on_event: Callable[[SessionEvent], None],
         problem: Callable[[], str],
         keeper: Callable[[], KeeperContact | None],
+        silence: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self._core = core
         self._dialer = dialer
@@ -134,6 +138,7 @@ class Session:
         self._on_event = on_event
         self._problem = problem
         self._keeper = keeper
+        self._silence = silence
         self._reported_problem = ""
         self._lease = 0
         self._inputs: asyncio.Queue[Callable[[float], None]] = asyncio.Queue()
@@ -165,6 +170,11 @@ class Session:
     def last_error(self) -> str:
         """The reason why there is no session, or an empty string while there is one."""
         return self._core.last_error
+
+    @property
+    def silence(self) -> float:
+        """The seconds since the last request that a manager has answered, or infinity."""
+        return self._core.silence(asyncio.get_running_loop().time())
 
     @property
     def heartbeat_period(self) -> float:
@@ -511,6 +521,8 @@ class Session:
         request.description.MergeFromString(codec.dumps(self._description))
         if contact := self._keeper():
             codec.fill(request.keeper, contact)
+        if math.isfinite(silence := self._silence()):
+            request.silence.FromTimedelta(timedelta(seconds=silence))
         stub = dispatcher_pb2_grpc.DispatcherStub(connection.channel)
         async for message in stub.Session(request):
             update = wire.session_untrusted(message)

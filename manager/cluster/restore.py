@@ -1,7 +1,7 @@
 """Adapts the state in a backup to a cluster that has moved on since.
 
 The backup's nodes are *unseen* until they connect. The mark is an engine label, because a node's
-registration replaces its description, and nothing else does.
+registration replaces its description, and nothing else does. Its value is the time of the restore.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from typing import Final
 from manager.cluster.nodes import set_keeper_answers
 from manager.store import Transaction, View
 from swarm.contract import UNSEEN_LABEL
-from swarm.model import NodeState, NodeStatus, TaskState
+from swarm.errors import PreconditionError
+from swarm.model import Node, NodeState, NodeStatus, TaskState
 from swarm.presence import is_down_with_keeper
 from swarm.reports.restore import NOT_CONNECTED, is_unseen
 
@@ -27,7 +28,7 @@ def mark_unseen_nodes(tx: Transaction, manager_id: str) -> None:
         description = node.description
         if node.id == manager_id or description is None or description.engine is None:
             continue
-        labels = {**description.engine.labels, UNSEEN_LABEL: "true"}
+        labels = {**description.engine.labels, UNSEEN_LABEL: str(tx.now)}
         description = replace(description, engine=replace(description.engine, labels=labels))
         state = NodeState.DOWN if node.status.state is NodeState.DOWN else NodeState.UNKNOWN
         status = NodeStatus(
@@ -36,6 +37,19 @@ def mark_unseen_nodes(tx: Transaction, manager_id: str) -> None:
         tx.update(replace(node, description=description, status=status))
         if is_down_with_keeper(node):
             set_keeper_answers(tx, node.id, answers=True)
+
+
+def refuse_node_of_live_swarm(node: Node, heard_at: int) -> None:
+    """Raise PreconditionError if an unseen node has heard from a manager since the restore.
+
+    Its swarm has then outlived the restore, and this one is only a copy of it.
+    """
+    engine = node.description.engine if node.description else None
+    restored_at = engine.labels.get(UNSEEN_LABEL, "") if engine else ""
+    if restored_at.isdecimal() and int(restored_at) < heard_at:
+        raise PreconditionError(
+            "this node has had another manager since the restore, so it stays with that one"
+        )
 
 
 def skip_used_key_times(tx: Transaction, entropy: Callable[[int], bytes]) -> None:

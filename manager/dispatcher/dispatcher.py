@@ -31,7 +31,7 @@ from manager.cluster.nodes import (
     set_presence,
 )
 from manager.cluster.requirements import why_refused
-from manager.cluster.restore import unconfirmed_services
+from manager.cluster.restore import refuse_node_of_live_swarm, unconfirmed_services
 from manager.cluster.runtime_spec import FileReference
 from manager.cluster.tasks import give_up_task
 from manager.dispatcher.admission import Admission, TermEndedError, return_pause
@@ -250,15 +250,18 @@ class Dispatcher:
         problem: str = "",
         lease: int = 0,
         keeper: KeeperContact | None = None,
+        silence: int | None = None,
     ) -> AsyncGenerator[SessionMessage]:
         """Open or resume a node's session, and yield a message whenever its content changes.
 
         ``problem`` is the reason why the node cannot run tasks, or empty if it can. ``lease`` is
         the time that a stopping daemon asks for, in nanoseconds. ``keeper`` says how to reach the
-        node while it has no daemon.
+        node while it has no daemon. ``silence`` is the time since it last heard from a manager.
         """
         self._check_running()
-        self._store.view.nodes.require(node_id)
+        node = self._store.view.nodes.require(node_id)
+        if silence is not None:
+            refuse_node_of_live_swarm(node, self._clock.wall() - silence)
         manager = self._managers().get(node_id)
         if manager is not None:  # its agent may connect over loopback or the local socket
             address, _ = split_target(manager.addr)

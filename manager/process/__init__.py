@@ -2,6 +2,7 @@
 
 - ``manager`` starts everything, in order; ``join``, ``new_swarm`` and ``from_backup`` are for the
   first start; ``components`` lists the parts that its creator may replace;
+- ``trial_restore`` restores a backup in memory, in a process of its own;
 - ``front`` accepts the connections of port 2377 in a process of its own, and relays them to the
   gRPC ``sockets``;
 - ``log`` opens the log, and ``log_migration`` moves it between Raft and etcd; ``raft_state``,

@@ -33,11 +33,21 @@ def read_backup(path: Path) -> SavedState:
         WireError: the file does not contain a cluster's state.
     """
     try:
-        state = backup_pb2.ClusterState.FromString(path.read_bytes())
+        return continue_from(parse_backup(path.read_bytes()))
     except OSError as error:
         raise HostError(f"cannot read {path}: {error.strerror}") from error
+
+
+def parse_backup(data: bytes) -> backup_pb2.ClusterState:
+    """Parse a decrypted backup, or raise WireError."""
+    try:
+        return backup_pb2.ClusterState.FromString(data)
     except DecodeError as error:
         raise WireError("the backup does not contain the state of a cluster") from error
+
+
+def continue_from(state: backup_pb2.ClusterState) -> SavedState:
+    """Return the state with which the restored cluster begins, or raise WireError."""
     store = Store(clock_ns=lambda: 0)
     store.restore(state.index, state.snapshot)
     clusters = store.view.clusters.all()

@@ -61,6 +61,7 @@ class DispatcherService:
             _printable(request.problem),
             request.lease,
             _keeper_untrusted(request.keeper) if request.HasField("keeper") else None,
+            request.silence.ToNanoseconds() if request.HasField("silence") else None,
         )
         async with aclosing(messages):
             async for message in messages:

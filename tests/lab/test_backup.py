@@ -15,7 +15,7 @@ from support.lab.labs import clean_lab
 from support.lab.majority import await_managers
 from support.waiting import eventually
 
-from agent.member.state import RunDirectory
+from agent.member.state import CONTACT_FILE, RunDirectory
 from swarm.contract import KEY_SUBSYSTEMS
 from swarmctl.lab.engine import IMAGE, start_engines
 from swarmctl.lab.processes import find_module, start_time, wait_until
@@ -65,6 +65,12 @@ def test_an_old_backup_is_restored_at_a_new_address(tmp_path: Path) -> None:
         replica = cluster.swarm("w1", "ps", "-q", "--filter", "name=only")
         for host in ("w1", "w2"):
             eventually(partial(key_clock, lab, host), last_clock, seconds=120)
+        trial = new("restore", "--dry-run", str(backup), *secret)
+        assert {"Managers: m1", "Workers:  w1, w2, w3", "Services: only"} < set(trial.splitlines())
+        assert (
+            "manager m1 answers" in cluster.attempt("new", "restore", str(backup), *secret).stderr
+        )
+        assert not any(lab.state.state_dir("new").glob("*"))
         lab.kill("m1")
         lab.kill("w3")  # as after a reboot, it has no keys, and so no gossip
         (lab.state.run_dir("w3") / "session.json").unlink()
@@ -99,6 +105,50 @@ def test_an_old_backup_is_restored_at_a_new_address(tmp_path: Path) -> None:
         eventually(partial(key_clock, lab, "w1"), lambda clock: clock > last_clock)
         for host in ("new", "w3"):
             assert cluster.eventually_fetches(host, "blue", "http://only:8080/")
+
+
+@pytest.mark.release
+@pytest.mark.timeout(600)
+def test_a_copy_beside_a_live_swarm_gets_a_worker_only_on_command(tmp_path: Path) -> None:
+    backup, passphrase = tmp_path / "swarm.backup", tmp_path / "passphrase"
+    passphrase.write_text("correct horse battery\n")
+    secret = (str(backup), "--passphrase-file", str(passphrase))
+    with clean_lab("copy") as lab:
+        lab.build(["m1", "w1", "new"])
+        lab.form(["m1", "w1"])
+        cluster = Cluster(lab)
+        address = {host: lab.state.require(host).address for host in ("m1", "w1", "new")}
+
+        def route(action: str, host: str) -> None:
+            lab.run("new", "ip", "route", action, "prohibit", address[host]).check_returncode()
+
+        def state_of_w1(manager: str) -> str:
+            return cluster.attempt(manager, "node", "inspect", "-f{{.Status.State}}", "w1").stdout
+
+        cluster.swarm("m1", "backup", *secret)
+        route("add", "m1")
+        assert "is in contact with a manager" in cluster.attempt("new", "restore", *secret).stderr
+        route("add", "w1")
+        cluster.swarm("new", "restore", *secret)
+        route("del", "m1")
+        route("del", "w1")
+        eventually((lab.state.state_dir("w1") / CONTACT_FILE).exists, True)
+
+        reconnect = f"swarm node reconnect {address['new']}:2377"
+        for restarts in (False, True):
+            lab.kill("m1")
+            if restarts:
+                lab.kill("w1")
+                lab.start("w1")
+            eventually(lambda: doctor(cluster, "w1"), contains(reconnect), seconds=90)
+            assert state_of_w1("new") != "ready\n"
+            assert address["new"] not in cluster.swarm("w1", "gossip")
+            if not restarts:
+                lab.start("m1")
+                eventually(lambda: "reconnect" in doctor(cluster, "w1"), False, seconds=90)
+                eventually(lambda: state_of_w1("m1"), "ready\n")
+        cluster.swarm("w1", *reconnect.split()[1:])
+        eventually(lambda: state_of_w1("new"), "ready\n")
 
 
 def contains(text: str):

@@ -214,6 +214,8 @@ def test_files_are_read_and_written_on_the_laptop(site):
     key, backup = shlex.quote(f"{ODD} key"), shlex.quote(f"{ODD} backup")
     site.laptop.run(f"swarm secret create key {key}; swarm backup {backup} --passphrase-file {key}")
     assert (site.laptop.home / f"{ODD} backup").stat().st_size > 1000
+    trial = f"swarm restore - --dry-run --passphrase-file {key}"
+    assert "Secrets:  key" in site.laptop.run(f"swarm backup - --passphrase-file {key} | {trial}")
     site.office.hosts.docker(
         "m1", "service", "create", "-d", "--name=reader", "--replicas=0", "--secret=key",
         "--no-resolve-image", "busybox",

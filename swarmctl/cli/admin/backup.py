@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
+from collections.abc import Sequence
 from getpass import GetPassWarning
-from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from swarm.api.overswarm.v1 import local_pb2
+from swarm.api.overswarm.v1 import backup_pb2, local_pb2
 from swarm.client import Client
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.reports.restore import is_lost, reconnect_command, replace_command
-from swarm.util.files import replace_file
 from swarm.util.text import first_line
 from swarmctl.cli.admin.cluster import (
     JOIN_TIMEOUT,
@@ -24,8 +24,9 @@ from swarmctl.cli.admin.cluster import (
 )
 from swarmctl.cli.admin.node_replace import tied_to
 from swarmctl.cli.admin.settings import check_log_options
-from swarmctl.cli.parsing.options import add_options, option, pass_client
-from swarmctl.cli.printing.output import printable
+from swarmctl.cli.parsing.options import add_options, flag, option, pass_client
+from swarmctl.cli.parsing.output_file import OUTPUT_FILE, OutputFile
+from swarmctl.cli.printing.output import print_properties, printable, rfc3339
 from swarmctl.cli.printing.progress import spinner
 
 BACKUP_TIMEOUT: Final = 120
@@ -55,7 +56,6 @@ on a successor, and run the command below. Then run 'swarm deploy' in each
 project, because the backup has no images.
 """
 
-_FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _PASSPHRASE_FILE: Final = option(
     "--passphrase-file",
     "File with the passphrase, for scripts (default: ask for it)",
@@ -66,15 +66,15 @@ _PASSPHRASE_FILE: Final = option(
 
 
 @click.command()
-@click.argument("file", type=_FILE)
+@click.argument("file", type=OUTPUT_FILE)
 @_PASSPHRASE_FILE
 @pass_client
-def backup(client: Client, file: Path, passphrase_file: Any) -> None:
+def backup(client: Client, file: OutputFile, passphrase_file: Any) -> None:
     """Write the state of the swarm to FILE, encrypted with a passphrase.
 
     It contains networks, services, secrets, configs, tokens, keys and the root CA, but no volumes
     or images. Everything keeps running. Run this on a manager, and 'swarm restore' on a new host if
-    all managers are lost.
+    all managers are lost. With '-' as FILE, the backup goes to standard output.
 
     \b
     Example:
@@ -85,31 +85,50 @@ def backup(client: Client, file: Path, passphrase_file: Any) -> None:
         answer = client.local.Backup(
             local_pb2.BackupRequest(passphrase=passphrase), timeout=BACKUP_TIMEOUT
         )
-        replace_file(file, answer.backup, durable=True)
-    click.echo(
-        f"Wrote {len(answer.backup) / 1000:.0f} kB to {file}. Keep the passphrase elsewhere."
-    )
+        file.write(answer.backup)
+    if file.descriptor is None:  # Otherwise, this text could end up in the backup.
+        size = len(answer.backup) / 1000
+        click.echo(f"Wrote {size:.0f} kB to {file.name}. Keep the passphrase elsewhere.")
 
 
 @click.command()
-@click.argument("file", type=_FILE)
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
+@flag("--dry-run", "Only test the backup and show what it holds; contact nobody and run nothing")
 @add_options(NODE_OPTIONS)
 @add_options(LOG_OPTIONS)
 @_PASSPHRASE_FILE
 @pass_client
 def restore(
-    client: Client, file: Path, passphrase_file: Any, availability: str, **flags: Any
+    client: Client,
+    file: str,
+    passphrase_file: Any,
+    availability: str,
+    *,
+    dry_run: bool,
+    **flags: Any,
 ) -> None:
     """Restore a swarm from a backup, with this host as its only manager.
 
-    Do this only if all managers are lost. The workers in the backup reconnect on their own, and the
-    output says what to do with all other nodes.
+    This is for the loss of all managers, and is refused while the swarm is still running. The
+    workers in the backup reconnect on their own, and the output says what to do with all other
+    nodes. With '-' as FILE, the backup comes from standard input.
+
+    To practise, use --dry-run, which is safe on any host.
     """
     check_log_options(flags["log"], flags["log_cert"])
+    if file == "-" and passphrase_file is not None and passphrase_file.fileno() == 0:
+        raise InvalidArgumentError("the backup and the passphrase cannot both be standard input")
     data = _read(file)
+    passphrase = _passphrase(passphrase_file, confirm=False)
+    if dry_run:
+        trial = local_pb2.TryRestoreRequest(backup=data, passphrase=passphrase)
+        with spinner("Testing the backup"):
+            contents = client.local.TryRestore(trial, timeout=JOIN_TIMEOUT).contents
+        _print_contents(contents)
+        return
     request = local_pb2.RestoreRequest(
         backup=data,
-        passphrase=_passphrase(passphrase_file, confirm=False),
+        passphrase=passphrase,
         availability=availability_value(availability),
         **flags,
     )
@@ -134,9 +153,37 @@ def restore(
         click.echo(printable(f"    {command}  # for {node.hostname}"))
 
 
-def _read(file: Path) -> bytes:
+def _print_contents(contents: backup_pb2.BackupContents) -> None:
+    def nodes(*, managers: bool) -> str:
+        return _listing(sorted(it.name for it in contents.nodes if it.is_manager is managers))
+
+    click.echo("The backup can be restored. Nothing was changed.\n")
+    needs_key = "on; keep the unlock key from the time of the backup"
+    print_properties(
+        (
+            ("Swarm", contents.cluster_id),
+            ("Created", rfc3339(contents.created_at) if contents.created_at else ""),
+            ("Autolock", needs_key if contents.autolock else "off"),
+            ("Managers", nodes(managers=True)),
+            ("Workers", nodes(managers=False)),
+            ("Networks", _listing(contents.networks)),
+            ("Services", _listing(contents.services)),
+            ("Secrets", _listing(contents.secrets)),
+            ("Configs", _listing(contents.configs)),
+        )
+    )
+    click.echo("\nIt has no volumes and no images: back those up separately.")
+
+
+def _listing(names: Sequence[str]) -> str:
+    return ", ".join(names) or "none"
+
+
+def _read(file: str) -> bytes:
+    if file == "-" and (sys.stdin is None or sys.stdin.isatty()):
+        raise InvalidArgumentError("redirect standard input from the backup, or name its file")
     try:
-        with file.open("rb") as opened:  # it may be a pipe
+        with click.open_file(file, "rb") as opened:  # it may be a pipe
             data = bytearray()
             while len(data) < _MAX_FILE:
                 chunk = opened.read(1 << 20)

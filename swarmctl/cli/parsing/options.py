@@ -223,8 +223,15 @@ class _Count(click.ParamType[int]):
         return int(str(value))
 
 
+class _Directory(click.Path):
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value == "-":
+            self.fail("several files cannot go to standard output: name a directory", param, ctx)
+        return super().convert(value, param, ctx)
+
+
 COUNT: Final = _Count()
-DIRECTORY: Final = click.Path(file_okay=False, path_type=Path)
+DIRECTORY: Final = _Directory(file_okay=False, path_type=Path)
 AVAILABILITY: Final = click.Choice(["active", "pause", "drain"])
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import base64
+import contextlib
+import sys
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 import click
@@ -14,10 +15,10 @@ from swarm.contract import STATE_DIR
 from swarm.ssh.session import session_of
 from swarmctl.cli.host_calls import call_host
 from swarmctl.cli.parsing.options import option, pass_client
+from swarmctl.cli.parsing.output_file import OUTPUT_FILE, OutputFile
 from swarmctl.cli.printing.output import print_objects
 from swarmctl.cli.printing.progress import ProgressLine
 
-_FILE: Final = click.Path(dir_okay=False, path_type=Path)
 _PORT: Final = option(
     "-p, --port",
     "TCP port that must accept connections",
@@ -119,12 +120,14 @@ def connectivity(client: Client, outbound: str, form: str) -> int:
 
 @click.command()
 @click.argument("service", required=False)
-@option("--bundle", "Also write an archive for a bug report, without keys or tokens", type=_FILE)
+@option(
+    "--bundle", "Also write an archive for a bug report, without keys or tokens", type=OUTPUT_FILE
+)
 @option("--state-dir", "State directory of the daemon", metavar="DIRECTORY", default=STATE_DIR)
 @_FORMAT
 @click.pass_obj
 def doctor(
-    host: str | None, service: str | None, bundle: Path | None, state_dir: str, form: str
+    host: str | None, service: str | None, bundle: OutputFile | None, state_dir: str, form: str
 ) -> int:
     """Check this host and its cluster, and say how to fix problems.
 
@@ -138,7 +141,6 @@ def doctor(
     A summary repeats the failures, causes first. The exit status is 1 if something does not work,
     or if you may not use the daemon. Warnings do not count.
     """
-    from swarm.util.files import replace_file
     from swarmctl.diagnose.check import Check, first_failure, lacks_access
     from swarmctl.diagnose.output import as_json, print_report
 
@@ -160,14 +162,14 @@ def doctor(
     checks = list(map(Check.from_fields, report["checks"]))
     remark = ""
     if bundle is not None:
-        replace_file(bundle, base64.b64decode(report["bundle"]))
+        bundle.write(base64.b64decode(report["bundle"]))
         subject = session.address.host if session else "this host"
-        remark = (
-            f"{bundle} contains the state and log of {subject}: names and addresses, but no keys."
-        )
+        contents = f"the state and log of {subject}: names and addresses, but no keys"
+        remark = f"{bundle.name} contains {contents}."
     works = first_failure(checks) is None and not lacks_access(checks)
-    if form:
-        print_objects([{"Works": works, "Checks": list(map(as_json, checks))}], form=form)
-    else:
-        print_report(checks, remark=remark)
+    with contextlib.redirect_stdout(sys.stderr if bundle and bundle.is_stdout else sys.stdout):
+        if form:
+            print_objects([{"Works": works, "Checks": list(map(as_json, checks))}], form=form)
+        else:
+            print_report(checks, remark=remark)
     return int(not works)

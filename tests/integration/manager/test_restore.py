@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from collections.abc import Callable
 from dataclasses import replace
@@ -12,6 +13,8 @@ import pytest
 from integration.manager.test_clients import spec
 from support.store.manager_groups import names
 
+from agent.member.backup import try_restore
+from agent.member.live_swarm import refuse_if_running
 from swarm.api import codec
 from swarm.api.overswarm.v1 import (
     backup_pb2,
@@ -22,7 +25,7 @@ from swarm.api.overswarm.v1 import (
     scheduler_pb2_grpc,
 )
 from swarm.contract import BACKUP
-from swarm.errors import SwarmError
+from swarm.errors import InvalidArgumentError, PreconditionError, SwarmError
 from swarm.scheduler import ClusterState, Lease, LeaseLostError, SchedulerClient
 from swarm.settings.policy import STACK_LABEL
 
@@ -83,6 +86,28 @@ async def test_releases_survive_a_backup_and_restore(swarm, make_swarm, short_di
         assert await read(restored) == (releases, content)
     finally:
         await restored.close()
+
+
+async def test_a_trial_lists_a_backup_whose_restore_waits_for_the_end_of_its_manager(swarm):
+    await swarm.network("web")
+    state = await backup_pb2_grpc.BackupsStub(swarm.local).ExportState(
+        backup_pb2.ExportStateRequest()
+    )
+    contents = await asyncio.to_thread(try_restore, state.SerializeToString())
+    assert (contents.networks, contents.services) == (["ingress", "web"], [])
+    (node,) = contents.nodes
+    assert node.is_manager
+
+    node.address = swarm.target
+    with pytest.raises(PreconditionError, match=f"answers at {swarm.target}"):
+        await refuse_if_running(contents)
+    await refuse_if_running(backup_pb2.BackupContents(cluster_id="another", nodes=[node]))
+    await swarm.stop()
+    await refuse_if_running(contents)
+
+    state.snapshot = state.snapshot[:-3]
+    with pytest.raises(InvalidArgumentError, match="the backup cannot be restored: "):
+        await asyncio.to_thread(try_restore, state.SerializeToString())
 
 
 def client_of(manager):

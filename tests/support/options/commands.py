@@ -24,7 +24,7 @@ UNTRIED = {
     "migrate undo": "--accept --engine --force --timeout --unlock-key-file --yes",
     # They need etcd, as in tests/lab/test_etcd.py.
     "init": "--log --log-cert",
-    "restore": "--log --log-cert",
+    "restore": "--dry-run --log --log-cert",  # The dry run is in tests/lab/test_backup.py.
     "update": "--log --log-cert",
     # They need a registry, a second platform, a slow push, a second manager with images, or a
     # failed release, as in tests/lab/test_releases.py, or a laptop, as in test_laptop_mounts.py.

@@ -11,12 +11,19 @@ from unit.cluster.test_node_move import run
 from manager.cluster.network_keys import with_first_keys, with_rotated_keys
 from manager.cluster.networks import create_network
 from manager.cluster.nodes import register_node, set_presence
-from manager.cluster.restore import mark_unseen_nodes, skip_used_key_times, unconfirmed_services
+from manager.cluster.restore import (
+    mark_unseen_nodes,
+    refuse_node_of_live_swarm,
+    skip_used_key_times,
+    unconfirmed_services,
+)
 from manager.cluster.service_status import count_tasks
 from manager.cluster.successors import follow_successor
 from manager.process.from_backup import read_backup
 from manager.store import Store
 from swarm.api.overswarm.v1 import backup_pb2
+from swarm.contract import UNSEEN_LABEL
+from swarm.errors import PreconditionError
 from swarm.model import (
     Annotations,
     Cluster,
@@ -54,6 +61,17 @@ def restored(replicas):
     replicas.transact(lambda tx: mark_unseen_nodes(tx, "new"))
     assert unconfirmed_services(replicas.view) == ("s",)
     return replicas
+
+
+def test_only_an_unseen_node_with_a_manager_since_the_restore_is_refused(restored):
+    nodes = restored.view.nodes
+    restored_at = int(nodes.require("w1").description.engine.labels[UNSEEN_LABEL])
+    with pytest.raises(PreconditionError, match="another manager since the restore"):
+        refuse_node_of_live_swarm(nodes.require("w1"), restored_at + 1)
+    refuse_node_of_live_swarm(nodes.require("w1"), restored_at - 1)
+    refuse_node_of_live_swarm(nodes.require("new"), restored_at + 1)
+    timeless = EngineDescription(labels={UNSEEN_LABEL: "true"})  # from a restore by 0.13
+    refuse_node_of_live_swarm(Node(description=NodeDescription(engine=timeless)), restored_at + 1)
 
 
 def test_a_node_is_not_ready_before_it_connects(restored):

@@ -74,6 +74,15 @@ def test_a_worker_without_a_session_follows_the_notice(address):
     assert not node.watcher.advice
 
 
+def test_a_worker_that_the_restored_manager_refuses_names_the_way_there():
+    node = Node()
+    node.watcher.receive(NOTICE)
+    node.lose()
+    assert "check that this node can reach it" in node.watcher.advice
+    node.lose("it stays with that one", was_accepted=True)
+    assert f"run 'swarm node reconnect {ADDRESS}'" in node.watcher.advice
+
+
 def test_a_manager_that_accepts_connections_has_not_moved():
     node = Node()
     node.lose("no answer to the registration", was_accepted=True)
