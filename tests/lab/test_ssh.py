@@ -215,7 +215,8 @@ def test_files_are_read_and_written_on_the_laptop(site):
     site.laptop.run(f"swarm secret create key {key}; swarm backup {backup} --passphrase-file {key}")
     assert (site.laptop.home / f"{ODD} backup").stat().st_size > 1000
     trial = f"swarm restore - --dry-run --passphrase-file {key}"
-    assert "Secrets:  key" in site.laptop.run(f"swarm backup - --passphrase-file {key} | {trial}")
+    piped = site.laptop.run(f"swarm backup - --passphrase-file {key} | {trial}")
+    assert re.search(r"(?m)^Secrets: .*\bkey\b", piped.stdout)
     site.office.hosts.docker(
         "m1", "service", "create", "-d", "--name=reader", "--replicas=0", "--secret=key",
         "--no-resolve-image", "busybox",

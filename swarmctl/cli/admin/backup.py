@@ -14,6 +14,7 @@ from swarm.api.overswarm.v1 import backup_pb2, local_pb2
 from swarm.client import Client
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.reports.restore import is_lost, reconnect_command, replace_command
+from swarm.util.durations import SECOND
 from swarm.util.text import first_line
 from swarmctl.cli.admin.cluster import (
     JOIN_TIMEOUT,
@@ -158,11 +159,12 @@ def _print_contents(contents: backup_pb2.BackupContents) -> None:
         return _listing(sorted(it.name for it in contents.nodes if it.is_manager is managers))
 
     click.echo("The backup can be restored. Nothing was changed.\n")
+    created_at = contents.created_at // SECOND * SECOND
     needs_key = "on; keep the unlock key from the time of the backup"
     print_properties(
         (
             ("Swarm", contents.cluster_id),
-            ("Created", rfc3339(contents.created_at) if contents.created_at else ""),
+            ("Created", rfc3339(created_at) if created_at else ""),
             ("Autolock", needs_key if contents.autolock else "off"),
             ("Managers", nodes(managers=True)),
             ("Workers", nodes(managers=False)),
