@@ -265,7 +265,9 @@ class Docker(Adapter):
 
     # -- containers ----------------------------------------------------------------------------
 
-    async def joining(self, network_id: str, endpoint_id: str) -> Container | None:
+    async def joining(
+        self, network_id: str, endpoint_id: str, seconds: float = JOIN_SECONDS
+    ) -> Container | None:
         """Return the container that dockerd is connecting, or None if the lookup fails.
 
         The result has no aliases. They require inspecting the container, which blocks until the
@@ -277,7 +279,7 @@ class Docker(Adapter):
             return [str(entry["Name"]) for entry in entries if entry["EndpointID"] == endpoint_id]
 
         with contextlib.suppress(TimeoutError, UnavailableError, EngineError):
-            async with asyncio.timeout(JOIN_SECONDS):
+            async with asyncio.timeout(seconds):
                 names = await self._get(f"/networks/{network_id}", read_names)
                 if names:
                     return await self._get(

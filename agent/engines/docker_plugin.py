@@ -109,6 +109,7 @@ class DockerPlugin:
                     network_ids.add(attachment.network_id)
             return network_ids
 
+        self._containers.tasks = session.tasks
         async with asyncio.TaskGroup() as group:
             group.create_task(self.networks.run(in_use))
             lans = LanContainers(self._engine, self._docker, self.networks, networks, session)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Callable, Iterable
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
@@ -18,10 +21,17 @@ from agent.engines.host import HostEngine
 from agent.engines.inspections import Inspections
 from agent.networks import NetworksGate
 from swarm.docker.client import EngineError
+from swarm.docker.compose_writers import check_compose_container, is_from_compose
 from swarm.docker.containers import endpoints_of
-from swarm.errors import InvalidArgumentError, SwarmError
+from swarm.docker.host_storage import query
+from swarm.errors import InvalidArgumentError, SwarmError, UnavailableError
+from swarm.model import Task
+from swarm.specs import writable_sources_of
 
 CONNECT_PAUSE: Final = 0.05
+CHECK_SECONDS: Final = 10.0
+"""Timeout for each step of the check for a second writer. dockerd gives its driver 30 seconds."""
+
 RETRY: Final = 5.0
 """Seconds until a container whose refresh has failed is inspected again."""
 
@@ -29,7 +39,11 @@ log = structlog.get_logger(component="engines")
 
 
 class StandaloneContainers:
-    """Looks up the containers on overlay networks. ``group`` owns the background inspections."""
+    """Looks up the containers on overlay networks. ``group`` owns the background inspections.
+
+    Attributes:
+        tasks: returns the node's tasks, once it has a session.
+    """
 
     def __init__(
         self, engine: HostEngine, docker: Docker, gate: NetworksGate, group: asyncio.TaskGroup
@@ -37,11 +51,33 @@ class StandaloneContainers:
         self._engine = engine
         self._docker = docker
         self._gate = gate
+        self.tasks: Callable[[], Iterable[Task]] = tuple
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.inspections = Inspections(group, self._refresh_or_retry)
 
     async def joining(self, docker_network: str, endpoint_id: str, netns: str) -> Container | None:
         """Return the container that dockerd is connecting, or None if it is unknown.
+
+        Raises:
+            PreconditionError: it would be a second writer of a task's data.
+        """
+        container = await self._identify(docker_network, endpoint_id, netns)
+        if not self._engine.is_up or not any(
+            writable_sources_of(task.spec) for task in self.tasks()
+        ):
+            return container
+        if container is None:  # A busy engine must not let a second writer pass.
+            container = await self._docker.joining(docker_network, endpoint_id, CHECK_SECONDS)
+        if container is not None and is_from_compose(container.labels):
+            with contextlib.suppress(TimeoutError, UnavailableError, EngineError):
+                async with asyncio.timeout(CHECK_SECONDS):
+                    await check_compose_container(partial(query, self._docker.api), container.id)
+        return container
+
+    async def _identify(
+        self, docker_network: str, endpoint_id: str, netns: str
+    ) -> Container | None:
+        """Look up the container that dockerd is connecting.
 
         A starting dockerd answers no requests until it has restored all containers, which already
         run meanwhile. So its files are read instead.

@@ -75,6 +75,7 @@ class ListedContainer(ContainerJson):
     """An entry of ``GET /containers/json``, which neither waits for a container nor changes it."""
 
     Names: list[str]
+    Created: int
     State: str
     Labels: dict[str, str] | None
 

@@ -153,6 +153,7 @@ LABELS: Final = (
     ),
     Label(
         key=shared_mounts.SHARED_MOUNTS_LABEL,
+        places=(Place.SERVICE, Place.CONTAINER),
         parse=shared_mounts.parse_targets,
         change=Change.AT_ONCE,
         values="`TARGET, ...`",
@@ -411,6 +412,7 @@ LABELS: Final = (
         change=Change.INTERNAL,
         meaning="the restriction of a port that an update without labels has removed",
     ),
+    _internal(shared_mounts.GUARDED_LABEL, "the task's data has no older sharing", Place.CONTAINER),
     _internal(ONE_OFF_LABEL, "the service that `swarm service run` has copied", Place.SERVICE),
     _internal(contract.PULL_ONLY_LABEL, "the task only pulls the image for an update", Place.TASK),
     _internal(

@@ -9,7 +9,13 @@ from typing import Final
 from swarm.errors import InvalidArgumentError
 
 SHARED_MOUNTS_LABEL: Final = "overswarm.shared-mounts"
-"""Service label that holds paths in the container, separated by commas."""
+"""Service label that holds paths in the container, separated by commas.
+
+A task's container gets a copy, and a standalone container can have it too.
+"""
+
+GUARDED_LABEL: Final = "overswarm.guarded"
+"""Label of a task's container whose service got its data when second writers were refused."""
 
 
 def normal_path(path: str) -> str:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 from swarm.api.docker.swarmkit.specs_pb2 import Mount, NetworkSpec, ServiceSpec
 from swarm.contract import PROJECT_LABEL, STICKY_LABEL
 from swarm.settings import addressing, compose, devices
 from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_data
 from swarm.settings.policy import STACK_LABEL
+from swarm.settings.shared_mounts import is_shared
+from swarm.storage import sharing_advice, storage_of
 from swarm.util.ip import IPAddress
-from swarmctl.deploy.data import local_data, named_volumes
+from swarmctl.deploy.data import local_data
 from swarmctl.deploy.files import KINDS
 from swarmctl.deploy.model import ClusterState, FileName, Project, Report, Stack, StackService
 from swarmctl.deploy.name_conflicts import check_names
@@ -84,34 +88,34 @@ def _fixed_addresses(spec: ServiceSpec) -> set[IPAddress]:
 
 
 def _check_writers(stack: Stack, cluster: ClusterState) -> None:
-    """Refuse to add a writer to data that a container or a leftover service writes to."""
-    writers = {}
+    """Refuse to add a writer beside a container or a leftover service.
+
+    The managers judge other projects' services, but know neither containers nor the project's file.
+    """
+    local = {}
     for container in cluster.containers:
         if container.is_running:
-            for source in container.written:
-                writers[source] = (
-                    f"container {container.name}",
-                    f"run 'docker stop {container.name}' on the manager first",
-                )
+            advice = f"run 'docker stop {container.name}' on the manager first"
+            local |= dict.fromkeys(container.written, (f"container {container.name}", advice))
+    orphans = {}
     for name in () if stack.prunes else stack.orphans(cluster):
         if cluster.is_writing(name):
-            for source in local_data(cluster.services[name].spec):
-                advice = f"use --prune, or run 'swarm service scale {name}=0' first"
-                writers[source] = (f"service {name}", advice)
+            advice = f"use --prune, or run 'swarm service scale {name}=0' first"
+            sources = local_data(cluster.services[name].spec)
+            orphans |= dict.fromkeys(sources, (f"service {name}", advice))
     for service in stack.services.values():
-        sources = _newly_written(service, cluster)
-        own = _remote_writers(cluster, service.data_nodes) | writers
-        for source in sorted(sources & own.keys()):
-            writer, advice = own[source]
-            stack.report.refuse(
-                f"service {service.key} would write to {source} while {writer} does: {advice}"
-            )
-        for name, other in cluster.services.items():
-            shared = sources & named_volumes(other.spec) & local_data(other.spec).keys()
-            if shared and stack_of(other.spec) != stack.name:
-                stack.report.warn(
-                    f"service {service.key} writes to {listed(shared)}, as {name} does"
-                )
+        writers = _remote_writers(cluster, service.data_nodes) | orphans
+        if cluster.node_id in cluster.allowed_nodes(service.spec):
+            writers |= local
+        sources = _newly_written(service, cluster) & writers.keys()
+        for mount in mounts_of(service.spec):
+            if mount.source in sources and not is_shared(labels_of(service.spec), mount.target):
+                writer, advice = writers[mount.source]
+                for storage in islice(storage_of(mount), 1):
+                    stack.report.refuse(
+                        f"service {service.key} would write to {mount.source} while {writer} does:"
+                        f" {advice}; {sharing_advice(storage)} (deploy.labels)"
+                    )
 
 
 def _remote_writers(cluster: ClusterState, node_ids: set[str]) -> dict[str, tuple[str, str]]:

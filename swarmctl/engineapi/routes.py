@@ -33,6 +33,7 @@ from swarmctl.engineapi.handlers import (
 from swarmctl.engineapi.page import PREFIX, RemotePage
 from swarmctl.engineapi.parameters import is_true
 from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.specs.writers import check_start
 from swarmctl.engineapi.transport import proxy
 from swarmctl.engineapi.transport.exchange import Exchange
 from swarmctl.engineapi.transport.responses import Response, StreamResponse, answer
@@ -220,6 +221,7 @@ class Dispatcher:
         head = exchange.head
         gap = await self._engine.gap(version)
         query = translate_query(gap, head.method, path, head.query)
+        await check_start(self._engine, head.method, path)
         if (head.method, path) == ("POST", "/build"):
             query = await containers.build_query(self._call(exchange, version, path), query)
         if head.method == "GET" and path.endswith("/logs"):

@@ -119,7 +119,6 @@ def site(tmp_path_factory):
         shutil.copy(BUSYBOX, site.project / "echo")
         deployed = site.shell("swarm deploy", directory=site.project)
         assert "shop is deployed" in deployed.stdout
-        assert "swarm compose run" in deployed.stderr
         yield site
 
 
@@ -223,14 +222,12 @@ def test_a_command_never_takes_truncated_input_for_complete(site):
     assert "completed" not in site.shell(f"swarm service exec shop_db ls {DATA}").stdout
 
 
-def test_compose_warns_of_a_second_writer(site):
+def test_compose_starts_no_second_writer(site):
     place = {"host": site.node_of("shop_db"), "directory": site.project}
-    try:
-        said = site.shell("docker-compose create db 2>&1", **place).stdout
-        assert "service shop_db is running, and also writes to shop_data" in said
-        assert "'swarm compose run' instead of" in said
-    finally:
-        site.shell("docker-compose rm --force", **place)
+    said = site.shell("! docker-compose create db 2>&1", **place).stdout
+    assert "would be a second writer of shop_data, to which service shop_db writes" in said
+    assert "'swarm compose run' instead of" in said
+    assert not site.shell("docker ps -aq --filter name=shop-db", **place).stdout
 
 
 @pytest.mark.release

@@ -100,7 +100,6 @@ def deploy(
                 with undoing_failure(api, client, lock, options, rolls_back=rollback_on_failure):
                     commit = partial(git_commit, project.directory)
                     change.carry_out(lock, options, commit, prepare=deployment.prepare_data)
-            deployment.advise()
             click.echo(f"{project.name} is deployed.")
     except BrokenPipeError as error:  # other commands exit with status 0 in this case
         raise HostError("the output was closed during the deployment: deploy again") from error

@@ -6,10 +6,7 @@ import time
 from functools import partial
 from typing import Final
 
-import click
-
 from swarm.client import Client
-from swarm.settings.local_data import is_data
 from swarmctl.cli.api import Api
 from swarmctl.cli.at_once import AtOnce
 from swarmctl.cli.deploy.change import Change, Reporter
@@ -25,7 +22,6 @@ from swarmctl.cli.deploy.volumes import seed_volumes
 from swarmctl.deploy.image_volumes import deployed_volumes, with_volumes
 from swarmctl.deploy.model import ClusterState, Project
 from swarmctl.deploy.seeding import seeds
-from swarmctl.deploy.specs import mounts_of
 from swarmctl.deploy.translate import complete, translate
 
 MAX_SURVEY_AGE: Final = 1.0
@@ -103,16 +99,6 @@ class Deployment:
         record_directory(self._api, self._sources, self._cluster)
         local_image = partial(self._images.local_image, self._compose)
         seed_volumes(self._api, seeds(self._stack, self._cluster), local_image)
-
-    def advise(self) -> None:
-        """Warn of the Compose commands that would now start a second writer on the data."""
-        services = self._stack.services.values()
-        if any(is_data(mount) for service in services for mount in mounts_of(service.spec)):
-            click.echo(
-                "For a one-off command, use 'swarm compose run SERVICE COMMAND'."
-                " 'docker compose run' and 'up' would start a second writer on the same data.",
-                err=True,
-            )
 
     def _survey(self) -> ClusterState:
         return read_state(self._api, self._client, self.name, question_about(self._project))

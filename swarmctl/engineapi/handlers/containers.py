@@ -27,10 +27,9 @@ from swarmctl.engineapi.networking.new_networks import NETWORK_SECONDS, wait_for
 from swarmctl.engineapi.networking.references import engine_names, resolve_network
 from swarmctl.engineapi.parameters import set_key
 from swarmctl.engineapi.request import Call
-from swarmctl.engineapi.specs.checks import second_writer_warnings
+from swarmctl.engineapi.specs.writers import check_created, one_off_advice
 from swarmctl.engineapi.transport.responses import Response
 from swarmctl.engineapi.versions import translate_container
-from swarmctl.warnings.compose import one_off_advice
 from swarmctl.warnings.spec_warnings import container_warnings
 
 SEVERAL_NETWORKS: Final = (1, 44)
@@ -60,6 +59,7 @@ async def create(call: Call) -> Response:
     if answer.status != 201:
         return answer
     created = json.loads(answer.body)
+    await check_created(call, body, created["Id"])
     for name, endpoint in others.items():
         request = {"Container": created["Id"], "EndpointConfig": endpoint}
         path = f"/networks/{quote(name, safe='')}/connect"
@@ -73,7 +73,6 @@ async def create(call: Call) -> Response:
     if isinstance(labels := fields(body).get("labels"), dict):
         texts = {key: str(value or "") for key, value in labels.items()}
         warnings += container_warnings(call.query.get("name") or created["Id"], texts)
-    warnings += await second_writer_warnings(call, body, created["Id"])
     if warnings:
         created["Warnings"] = [*(created.get("Warnings") or ()), *warnings]
         answer.body = json.dumps(created).encode() + b"\n"

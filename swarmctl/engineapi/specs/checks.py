@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import Final
 
 from swarm.api.docker.swarmkit import objects_pb2, specs_pb2, types_pb2
-from swarm.docker.convert import Json
 from swarm.settings.policy import ALLOW, STACK_LABEL
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.upstream.catalog import in_batches
-from swarmctl.engineapi.upstream.containers import find_container
-from swarmctl.warnings import compose, traefik
+from swarmctl.warnings import traefik
 from swarmctl.warnings.policy import Fault, Specs, selected_by
 from swarmctl.warnings.spec_warnings import MAX_WARNINGS
 
@@ -35,19 +32,6 @@ async def traefik_warnings(
     networks = await call.daemon.matching_networks(traefik.networks_of(spec))
     names = {network.id: network.spec.annotations.name for network in networks}
     return [str(traefik.advice(spec, proxies, names))]
-
-
-async def second_writer_warnings(call: Call, body: Json, container_id: str) -> list[str]:
-    """Return a warning for each service that writes to the data of a new container of Compose."""
-    advice = compose.one_off_advice(body)
-    if not advice:
-        return []
-    filters = json.dumps({"label": [compose.SWARM_SERVICE_LABEL]})
-    tasks = await call.engine.get("/containers/json", filters=filters)
-    if not tasks:
-        return []
-    container = dict(await find_container(call.engine, container_id) or {})
-    return compose.shared_data_warnings(container, tasks, advice)
 
 
 async def rule_warnings(call: Call, spec: specs_pb2.ServiceSpec) -> list[str]:
