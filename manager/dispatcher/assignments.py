@@ -35,6 +35,7 @@ from swarm.model import (
     TaskStatus,
 )
 from swarm.settings import addressing, balancing
+from swarm.settings.shared_mounts import SHARED_MOUNTS_LABEL
 from swarm.util.durations import MILLISECOND
 
 ADDRESS_DELAY: Final = 150 * MILLISECOND
@@ -43,7 +44,7 @@ ADDRESS_DELAY: Final = 150 * MILLISECOND
 Docker engines need this time to configure the address, and 150 ms has always been enough.
 """
 
-_LIVE_KEYS: Final = (*balancing.KEYS, addressing.FALLBACK)
+_LIVE_KEYS: Final = (*balancing.KEYS, addressing.FALLBACK, SHARED_MOUNTS_LABEL)
 
 BATCH_INTERVAL: Final = 10 * MILLISECOND
 """Minimum interval between two incremental assignment messages, in nanoseconds."""

@@ -113,6 +113,7 @@ UNGATED = {
     "overswarm.schedule.timezone": "it has no effect without overswarm.schedule, which is as old",
     "overswarm.health": "older nodes use Swarm's health checks, and 'swarm deploy' says so",
     "overswarm.discovery.fallback": "older nodes wait for health, and 'swarm deploy' says so",
+    "overswarm.shared-mounts": "it only lifts a refusal, which older nodes do not have",
     "overswarm.discard-images": "it only skips a wait",
     "overswarm.scheduler": RELEASED_UNGATED,
     "overswarm.encrypt-networks": RELEASED_UNGATED,

@@ -19,6 +19,7 @@ from swarm.release import version
 from swarm.settings import devices
 from swarm.settings.interfaces import has_docker_names
 from swarm.settings.labels import SETTINGS, Change, Place, find
+from swarm.settings.shared_mounts import shared_targets
 
 YEARLY = {contract.SCHEDULE_LABEL: "0 0 1 1 *"}
 MINUTELY = {contract.SCHEDULE_LABEL: "* * * * *"}
@@ -143,6 +144,10 @@ SERVICES = {
     "outbound": (
         lambda w: policy(w).services["web"].outbound,
         {"none": "none", "443 to any": "443 to any", None: ""},
+    ),
+    "shared-mounts": (
+        lambda w: shared_targets(sent(w).service_annotations.labels),
+        {"/a,/b": {"/a", "/b"}, None: set()},
     ),
     "sticky": (moves, {"true": False, None: True}),
     "scheduler": (scales, {"mine": False, None: True}),

@@ -10,13 +10,15 @@ from manager.cluster.services import create_service, remove_service
 from manager.scheduler.relocation import MAX_OBJECTIONS, judge_release, judge_successor
 from manager.scheduler.storage_users import Replica
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import STICKY_LABEL
+from swarm.contract import STACK_LABEL, STICKY_LABEL
 from swarm.model import NodeAvailability, Task, TaskState, TaskStatus
 from swarm.settings.compose import PINNED_NODE
 from swarm.settings.one_off import ONE_OFF_LABEL, Origin
 from swarm.specs import serialize_resources
 
-COPY_OF_DB = Origin(service_id="db", name="db", slot=1, labels={}, container_labels={})
+COPY_OF_DB = Origin(
+    service_id="db", name="db", slot=1, labels={STACK_LABEL: "shop"}, container_labels={}
+)
 
 
 @pytest.fixture
@@ -54,7 +56,7 @@ def add(tx, name, homes="", mount=None, *, labels=None, mode="replicated", place
         container=container.SerializeToString(),
         placement=specs_pb2.Placement(**place or {}).SerializeToString(),
     )
-    labels = labels or ({STICKY_LABEL: "true"} if nodes else {})
+    labels = {STACK_LABEL: "shop"} | (labels or ({STICKY_LABEL: "true"} if nodes else {}))
     create_service(tx, labelled(replace(spec, task=task), labels), service_id=name)
     if nodes:
         set_homes(tx, tx.services.require(name), dict(enumerate(nodes, 1)))
