@@ -64,6 +64,8 @@ class Feature(StrEnum):
     """Support for removing a project's volumes and, as a manager, for stopped services."""
     FILE_ARCHIVES = "file-archives"
     """Support for mounting the secrets of :mod:`swarm.docker.file_archive`."""
+    ANONYMOUS_VOLUMES = "anonymous-volumes"
+    """Support for passing a task's anonymous volumes to the next task of its slot."""
     KEPT_FILES = "kept-files"
     """Support for starting a task with the files of an earlier task's container."""
 

@@ -418,6 +418,15 @@ class UpdateStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class TaskVolumes:
+    """What a node knows about the volumes of a task's container. See ``types.proto``."""
+
+    has_local: bool = False
+    has_anonymous: bool = False
+    awaits_predecessor: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TaskStatus:
     """A task's last known state.
 
@@ -426,6 +435,7 @@ class TaskStatus:
             It may not listen yet. A node reports this on the clock of ``timestamp``, and managers
             store it on the clock of ``applied_at``.
         reason: why the task has ended. Docker and earlier releases set neither of these two.
+        volumes: None until the container exists, and on nodes that do not report it.
     """
 
     timestamp: int | None = None
@@ -439,6 +449,7 @@ class TaskStatus:
     run_time: int | None = None
     healthy_at: int | None = None
     reason: TaskReason = TaskReason.NONE
+    volumes: TaskVolumes | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
