@@ -20,17 +20,23 @@ from swarm.features import Feature
 from swarm.model import NodeAvailability, Service, ServiceSpec, SlotHome, Task, TaskState
 from swarm.presence import Presence, meaning_of, presence_of
 from swarm.reports.restore import is_unseen
-from swarm.settings.local_data import is_sticky
+from swarm.settings.local_data import is_labelled_sticky, is_sticky, may_have_homes
 
 MAX_STICKY_SLOTS: Final = 1000
-"""Maximum total number of replicas across all sticky services."""
+"""Maximum total number of replicas across all services that are labelled as sticky."""
 
 MAX_HOMES: Final = 2000
 """Number of stored slot homes above which the oldest unused ones are dropped."""
 
+MAX_AUTOMATIC_HOMES: Final = 2 * MAX_HOMES
+"""Number of stored slot homes above which services without the label get no further ones.
+
+Such a slot stays with its data for as long as it has tasks.
+"""
+
 
 def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
-    if is_sticky(spec):
+    if is_labelled_sticky(spec):
         yield Feature.SCHEDULING, f"label {STICKY_LABEL}"
         if spec.replicated_job is not None:
             yield Feature.JOB_CONTROLS, f"label {STICKY_LABEL} on a job"
@@ -38,7 +44,7 @@ def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
 
 def keep_sticky(current: ServiceSpec, spec: ServiceSpec) -> ServiceSpec:
     """Return ``spec`` with the sticky label of ``current``, unless it sets that label itself."""
-    if not is_sticky(current):
+    if not is_labelled_sticky(current):
         return spec
     labels = {STICKY_LABEL: current.annotations.labels[STICKY_LABEL], **spec.annotations.labels}
     return replace(spec, annotations=replace(spec.annotations, labels=labels))
@@ -46,7 +52,7 @@ def keep_sticky(current: ServiceSpec, spec: ServiceSpec) -> ServiceSpec:
 
 def homes_of(view: View, spec: ServiceSpec) -> dict[int, SlotHome]:
     """Return a sticky service's home nodes by slot number. Other services have none."""
-    if not is_sticky(spec):
+    if not may_have_homes(spec):
         return {}
     name = spec.annotations.name
     return {home.slot: home for home in view.clusters.only().slot_homes if home.service == name}
@@ -55,17 +61,21 @@ def homes_of(view: View, spec: ServiceSpec) -> dict[int, SlotHome]:
 def admit(tx: Transaction, service: Service) -> None:
     """Enforce the limit on sticky replicas for a service that is about to be stored.
 
-    If the service is not sticky, delete its stored homes, which would become outdated.
+    If the service is no longer sticky, delete its stored homes, which would become outdated.
     """
-    if is_sticky(service.spec):
+    if is_labelled_sticky(service.spec):
         specs = [other.spec for other in tx.services.sticky() if other.id != service.id]
         total = 0
         for spec in (service.spec, *specs):
             total += spec.replicated.replicas if spec.replicated else job_size(spec).completions
         if total > MAX_STICKY_SLOTS:
             raise InvalidArgumentError(
-                f"all sticky services together may have at most {MAX_STICKY_SLOTS} replicas"
+                f"all services with {STICKY_LABEL}=true together may have at most"
+                f" {MAX_STICKY_SLOTS} replicas"
             )
+    stored = tx.services.get(service.id)
+    was_sticky = stored is not None and is_sticky(stored.spec)
+    if is_sticky(service.spec) or (may_have_homes(service.spec) and not was_sticky):
         return
     name = service.spec.annotations.name
     for cluster in tx.clusters:
@@ -74,8 +84,11 @@ def admit(tx: Transaction, service: Service) -> None:
             tx.update(replace(cluster, slot_homes=homes))
 
 
-def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str]) -> None:
-    """Store the home nodes of a service's slots. An empty node ID releases the slot."""
+def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str | None]) -> None:
+    """Store the home nodes of a service's slots.
+
+    An empty node ID releases the slot. None deletes its home, because it has no local data.
+    """
     cluster = tx.clusters.only()
     name = service.spec.annotations.name
     homes = [old for old in cluster.slot_homes if old.service != name or old.slot not in node_ids]
@@ -84,6 +97,8 @@ def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str]) ->
     forgotten = set(islice(unused, excess))
     homes = [home for home in homes if home not in forgotten]
     for slot, node_id in sorted(node_ids.items()):
+        if node_id is None:
+            continue
         node = tx.nodes.get(node_id)
         hostname = name_of(node)[:64] if node else ""
         homes.append(SlotHome(service=name, slot=slot, node_id=node_id, hostname=hostname))
@@ -105,7 +120,7 @@ def forget_homes(tx: Transaction, names: Container[str], kept_nodes: Container[s
 def check_slot(view: View, service: Service, slot: int) -> None:
     """Check that a service has a sticky slot with this number."""
     name = service.spec.annotations.name
-    if not is_sticky(service.spec):
+    if not (is_sticky(service.spec) or homes_of(view, service.spec)):
         raise PreconditionError(f"service {name} is not sticky, so its slots can move already")
     if not view.tasks.by_slot(service.id, slot) and slot not in homes_of(view, service.spec):
         raise NotFoundError(f"service {name} has no slot {slot}")

@@ -48,7 +48,7 @@ def stranded_data(view: View, node_id: str) -> list[str]:
             others.append(node)
     warnings = []
     for service in _local_services(view, node_id):
-        data = _local_data(service)
+        data = [f"its files in {path}" for path in unprotected_data(service.spec)]
         if data and any(satisfies(service.spec.task.placement, node) for node in others):
             name = service.spec.annotations.name
             warnings.append(f"{name} may start on another node, without {', '.join(data)}")
@@ -186,15 +186,6 @@ def _local_services(view: View, node_id: str) -> list[Service]:
     }
     services = filter(None, map(view.services.get, ids))
     return sorted(services, key=lambda service: service.spec.annotations.name)
-
-
-def _local_data(service: Service) -> list[str]:
-    """Describe the volumes and bind mounts in which a service's tasks keep node-local data."""
-    descriptions = []
-    for source in unprotected_data(service.spec):
-        kind = "files in" if source.startswith("/") else "volume"
-        descriptions.append(f"its {kind} {source}")
-    return descriptions
 
 
 def _runs_only_on(view: View, service: Service, node_id: str) -> bool:

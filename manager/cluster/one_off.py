@@ -15,11 +15,10 @@ from manager.cluster.features import MAX_NAMED, lacks, require_feature
 from manager.cluster.homes import homes_of
 from manager.cluster.service_spec import check_service_spec, service_networks
 from manager.cluster.services import create_service
-from manager.cluster.tasks import has_run, is_active, is_live
+from manager.cluster.tasks import has_anonymous_volumes, has_run, is_active, is_live
 from manager.store import Transaction, View, name_of
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
-from swarm.contract import STICKY_LABEL
 from swarm.docker.task_templates import expand_container
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.features import Feature
@@ -39,8 +38,7 @@ from swarm.presence import meaning_of
 from swarm.reports.writers import SECOND_WRITER, inherited_data
 from swarm.scheduler.constraints import satisfies
 from swarm.settings import balancing, devices, interfaces
-from swarm.settings.label_values import boolean_of
-from swarm.settings.local_data import is_local_data
+from swarm.settings.local_data import has_replica_volumes, is_local_data, may_leave_data
 from swarm.settings.one_off import ONE_OFF_LABEL, Origin, origin_of
 from swarm.settings.policy import OUTBOUND
 from swarm.settings.stop_grace import stop_grace_of
@@ -107,7 +105,8 @@ def find_replica(view: View, reference: str) -> Replica:
     else:
         active = {task.slot for task in tasks if is_active(task) and is_live(task)}
         slot = min(active or nodes_by_slot, default=first_slot)
-    node_id = nodes_by_slot.get(slot, "") if local_mounts(spec) else ""
+    has_data = local_mounts(spec) or slot in homes_of(view, spec)
+    node_id = nodes_by_slot.get(slot, "") if has_data else ""
     return Replica(service=service, slot=slot, node_id=node_id)
 
 
@@ -138,7 +137,7 @@ def candidates(view: View, replica: Replica) -> list[str]:
     The result is empty if there is nothing to choose.
     """
     spec = replica.service.spec
-    if replica.node_id or not local_mounts(spec) or _may_move(spec):
+    if replica.node_id or not local_mounts(spec) or may_leave_data(spec.annotations.labels):
         return []
     nodes = [node.id for node in view.nodes if satisfies(spec.task.placement, node)]
     return nodes if len(nodes) > 1 else []
@@ -178,11 +177,6 @@ def choose_node(
         f"the data of {replica.name} may be on {', '.join(names[:MAX_NAMED])}"
         f"{', ...' if len(names) > MAX_NAMED else ''}: name a node, as in {replica.name}.{names[0]}"
     )
-
-
-def _may_move(spec: ServiceSpec) -> bool:
-    """Return whether a service declares its data shared or disposable."""
-    return boolean_of(spec.annotations.labels, STICKY_LABEL) is False
 
 
 def create_job(tx: Transaction, replica: Replica, *, job_id: str) -> None:
@@ -270,7 +264,7 @@ class Writer(NamedTuple):
 def other_writers(view: View, replica: Replica) -> list[Writer]:
     """Return the tasks of services that may be writing to a replica's data."""
     spec = replica.service.spec
-    if _may_move(spec):
+    if may_leave_data(spec.annotations.labels):
         return []
     data = set(inherited_data(spec))
     local = {mount.source for mount in local_mounts(spec)}
@@ -280,6 +274,10 @@ def other_writers(view: View, replica: Replica) -> list[Writer]:
             sources = data & specs.writable_sources_of(task.spec)
             if shared := _shared(sources, local, task, replica):
                 writers.append(Writer(task, shared))
+    if replica.slot and has_replica_volumes(spec.annotations.labels):
+        for task in view.tasks.by_slot(replica.service.id, replica.slot):
+            if is_live(task) and has_anonymous_volumes(task) and task.node_id == replica.node_id:
+                writers.append(Writer(task, {"its image's volumes"}))
     return writers
 
 

@@ -190,6 +190,16 @@ def has_run(task: Task) -> bool:
     return status.state > TaskState.RUNNING and has_container
 
 
+def has_started(task: Task) -> bool:
+    """Return whether a task's command has run, or its node is starting it."""
+    return has_run(task) or task.status.state is TaskState.STARTING
+
+
+def has_anonymous_volumes(task: Task) -> bool:
+    """Return whether a task's node has volumes that pass only to a successor on that node."""
+    return task.status.volumes is not None and task.status.volumes.has_anonymous
+
+
 def status_time(task: Task) -> int:
     """Return the time of a task's last status change, preferring the managers' timestamp."""
     return task.status.applied_at or task.status.timestamp or task.meta.updated_at or 0

@@ -24,6 +24,7 @@ def after_report(task: Task, status: TaskStatus) -> TaskStatus | None:
 
     A task never moves to an earlier state.
     """
+    status = replace(status, volumes=status.volumes or task.status.volumes)
     current = replace(task.status, applied_by=status.applied_by, applied_at=status.applied_at)
     if current.state is TaskState.SHUTDOWN:
         reason = reason_of(current)

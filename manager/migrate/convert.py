@@ -44,7 +44,7 @@ from manager.store.undo import UndoLog
 from swarm.api import codec
 from swarm.api.docker.swarmkit import objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import backup_pb2, store_pb2
-from swarm.contract import AVAILABILITY_LABEL, PREDEFINED_LABEL
+from swarm.contract import AVAILABILITY_LABEL, PREDEFINED_LABEL, STICKY_LABEL
 from swarm.docker.jobs import take_literally
 from swarm.docker.network_choice import NetworkChoice
 from swarm.docker.network_options import is_overlay_option
@@ -70,6 +70,7 @@ from swarm.model import (
 )
 from swarm.reports.migration import Code
 from swarm.settings import interfaces, policy
+from swarm.settings.local_data import is_labelled_sticky, is_sticky, local_volumes
 
 _MESSAGES: Final[dict[TableId, Any]] = {
     TableId.CLUSTER: objects_pb2.Cluster,
@@ -165,6 +166,7 @@ class _Conversion:
             if service.id not in self._refused:
                 self._try_update(service)
                 self._note_history(service)
+                self._note_volumes(service)
         self._check_rest()
         vnis: list[int] = []
         for network in self._view.networks.all():
@@ -508,6 +510,23 @@ class _Conversion:
             self._add_finding(Code.DIFFERENT, "service", service.id, name, problem, advice)
         finally:
             batch.undo.undo()
+
+    def _note_volumes(self, service: Service) -> None:
+        """Name a service whose replicas no longer fail over, because they stay with their data."""
+        spec = service.spec
+        if is_sticky(spec) and not is_labelled_sticky(spec):
+            name = spec.annotations.name
+            volumes = ", ".join(sorted(local_volumes(spec.task)))
+            self._add_finding(
+                Code.STAYS_WITH_DATA,
+                "service",
+                service.id,
+                name,
+                f"its replicas stay with their data in {volumes}, and no longer fail over,"
+                " unless that is shared storage",
+                "if they may start on another node without that data, run 'docker service update"
+                f" --label-add {STICKY_LABEL}=false {name}', and add that label to its stack file",
+            )
 
     def _note_history(self, service: Service) -> None:
         """Warn of ended tasks that our managers delete. Docker never trims the history of jobs."""

@@ -15,7 +15,14 @@ from swarm.model import Node, NodeRole, NodeState
 from swarm.reports.migration import Code
 
 _WARNINGS: Final = frozenset(
-    {Code.LOCAL_TASKS, Code.DIFFERENT, Code.BRIDGED, Code.ROUTED, Code.UNINSPECTED}
+    {
+        Code.LOCAL_TASKS,
+        Code.DIFFERENT,
+        Code.BRIDGED,
+        Code.ROUTED,
+        Code.UNINSPECTED,
+        Code.STAYS_WITH_DATA,
+    }
 )
 
 

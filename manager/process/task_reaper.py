@@ -2,6 +2,7 @@
 
 - A task whose desired state is REMOVE, or whose service was removed, is stopped and then deleted.
 - Of the tasks in a slot of a service, the newest are kept as history, up to the cluster's limit.
+  The last one that has run with volumes stays until another has run.
 - A network that was removed while its tasks were shutting down is deleted after them. Its subnets
   do not wait for absent nodes.
 - An attachment that ended is kept for a minute, in which its engine normally detaches it.
@@ -131,7 +132,11 @@ class TaskReaper:
                 task.service_id and task.service_id not in self._store.view.services
             ):
                 self._remove[task.id] = None
-            elif task.service_id and (ended or _replaced_success(self._store.view, task)):
+            elif task.service_id and (
+                ended
+                or _replaced_success(self._store.view, task)
+                or (has_run(task) and _has_volumes(task))
+            ):
                 self._slots.add(slot_of(task))
 
     async def _reap(self) -> None:
@@ -224,10 +229,23 @@ def _surplus(view: View, service: Service, tasks: list[Task], limit: int) -> lis
 
 
 def _is_needed(task: Task, tasks: list[Task]) -> bool:
-    """Return whether a task has its slot's state or files, or its end has not been handled yet."""
+    """Return whether a task has its slot's state or data, or its end has not been handled yet."""
     if any(other.slot_state and other.slot_state.files_from == task.id for other in tasks):
         return True
-    return task.slot_state is not None or _is_unhandled(task, tasks)
+    return task.slot_state is not None or _is_unhandled(task, tasks) or _has_data(task, tasks)
+
+
+def _has_data(task: Task, tasks: list[Task]) -> bool:
+    """Return whether a task is the only record of its slot's volumes, until another one runs."""
+    if not (_has_volumes(task) and has_run(task)):
+        return False
+    created_at = task.meta.created_at or 0
+    return not any(has_run(other) and (other.meta.created_at or 0) > created_at for other in tasks)
+
+
+def _has_volumes(task: Task) -> bool:
+    volumes = task.status.volumes
+    return volumes is not None and (volumes.has_anonymous or volumes.has_local)
 
 
 def _is_unhandled(task: Task, tasks: list[Task]) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import cached_property
 
 from manager.cluster.features import lacks
-from manager.cluster.homes import homes_of
+from manager.cluster.homes import MAX_AUTOMATIC_HOMES, homes_of
 from manager.scheduler.nodes import NodeChooser, runs_first_release
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.runs import Runs
@@ -17,7 +17,7 @@ from swarm.features import Feature
 from swarm.model import Service, Task
 from swarm.presence import Presence, presence_of
 from swarm.reports.writers import must_stop_first
-from swarm.settings.local_data import is_sticky
+from swarm.settings.local_data import holds_data, is_labelled_sticky, may_have_homes
 
 
 class Context:
@@ -39,7 +39,8 @@ class Context:
         self.update = Update(service, now)
         self.runs = Runs(view, service, now, self.plan)
         self.start_first = self.update.config.start_first and not must_stop_first(service.spec)
-        self.is_sticky = is_sticky(service.spec)
+        self.is_labelled_sticky = is_labelled_sticky(service.spec)
+        self._may_have_homes = may_have_homes(service.spec)
         self.homes = homes_of(view, service.spec)
         self.has_outdated_slots = False
         self.spared_task = ""
@@ -77,6 +78,19 @@ class Context:
     def slot(self, key: SlotKey, tasks: list[Task]) -> Slot:
         """Return the slot that has the given tasks."""
         slot = Slot(self.view, self.service, key, tasks)
-        if self.is_sticky and (key.number or self.service.job_status is not None):
-            slot.stick(self.homes.get(key.number))
+        if self._may_have_homes and (key.number or self.service.job_status is not None):
+            slot.stick(self.service, self.homes.get(key.number))
+            if slot.home and not self._may_store_homes:
+                slot.has_new_home = False
         return slot
+
+    def is_tied(self, task: Task) -> bool:
+        """Return whether a task's slot must stay with its data."""
+        if self.is_labelled_sticky or task.slot in self.homes:
+            return True
+        return self._may_have_homes and holds_data(self.service.spec, task)
+
+    @cached_property
+    def _may_store_homes(self) -> bool:
+        stored = self.view.clusters.only().slot_homes
+        return self.is_labelled_sticky or len(stored) < MAX_AUTOMATIC_HOMES

@@ -9,12 +9,18 @@ from typing import Literal, NamedTuple
 from manager.cluster.homes import homes_of
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.services import has_external_scheduler
-from manager.cluster.tasks import is_active, is_live, is_started, may_be_running
+from manager.cluster.tasks import (
+    has_anonymous_volumes,
+    is_active,
+    is_live,
+    is_started,
+    may_be_running,
+)
 from manager.scheduler.executor import write_slots
 from manager.scheduler.planner import plan_service
 from manager.store import Transaction, View
 from swarm.model import NodeAvailability, Service, Task, TaskState
-from swarm.settings.local_data import is_sticky, unprotected_data
+from swarm.settings.local_data import is_labelled_sticky, unprotected_data
 
 
 class Effect(NamedTuple):
@@ -119,8 +125,11 @@ def _effect(view: View, service: Service, task: Task, *, is_kept: bool) -> Effec
             notes.append("once another replica serves elsewhere")
         if data := unprotected_data(spec):
             notes.append(f"it leaves {', '.join(data)} behind")
+        if has_anonymous_volumes(task):
+            notes.append("it gets new anonymous volumes")
         return Effect(name, "move", "; ".join(notes), node_id)
-    reason = "its data is on this node" if is_sticky(spec) else successors[0].status.err
+    is_tied = is_labelled_sticky(spec) or task.slot in homes_of(view, spec)
+    reason = "its data is on this node" if is_tied else successors[0].status.err
     return Effect(name, "wait", reason)
 
 

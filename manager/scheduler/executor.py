@@ -37,7 +37,7 @@ from swarm.model import (
     UpdateStatus,
 )
 from swarm.scheduler.model import TaskPlacement
-from swarm.settings.local_data import is_sticky
+from swarm.settings.local_data import holds_data, is_labelled_sticky, may_have_homes
 
 
 @dataclass(slots=True, kw_only=True)
@@ -74,17 +74,18 @@ def write_slots(
         if tasks := tx.tasks.by_slot(service.id, number):
             stored |= group_by_slot(service, tasks)
     homes = homes_of(tx, service.spec)
-    new_homes = {}
+    has_homes = may_have_homes(service.spec)
+    new_homes: dict[int, str | None] = {}
     for slot in slots:
         is_released = homes.get(slot.key.number) != slot.stored_home
         if is_released or (slot.key in stored and _is_stale(slot, stored[slot.key])):
             outcome.is_complete = False
             continue
-        if is_sticky(service.spec) and _has_new_evidence(slot, stored.get(slot.key, ())):
+        if has_homes and _has_new_evidence(service, slot, stored.get(slot.key, ())):
             outcome.is_complete = False
             continue
         if slot.has_new_home:
-            new_homes[slot.key.number] = slot.home
+            new_homes[slot.key.number] = slot.home or None
         for task in slot.tasks:
             if task.id in slot.changes:
                 _change(tx, task, slot.changes[task.id])
@@ -186,12 +187,13 @@ def _is_stale(slot: Slot, tasks: Sequence[Task]) -> bool:
     return any(task.id in unfinished and ended_by_itself(task) for task in tasks)
 
 
-def _has_new_evidence(slot: Slot, tasks: Sequence[Task]) -> bool:
-    """Return whether a slot without a home node has run a task since it was planned."""
+def _has_new_evidence(service: Service, slot: Slot, tasks: Sequence[Task]) -> bool:
+    """Return whether a slot without a home node has run a task with data since it was planned."""
     if slot.stored_home is not None and slot.stored_home.node_id:
         return False
     known = {task.id for task in slot.tasks if has_run(task)}
-    return any(has_run(task) and task.id not in known for task in tasks)
+    new = [task for task in tasks if has_run(task) and task.id not in known]
+    return any(is_labelled_sticky(service.spec) or holds_data(service.spec, task) for task in new)
 
 
 def _active(tasks: Sequence[Task]) -> set[tuple[str, bool]]:

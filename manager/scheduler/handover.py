@@ -231,7 +231,8 @@ class Handover:
 def needs_predecessors_room(view: View, slot: Slot) -> bool:
     """Return whether a slot's prepared task cannot run beside the task that it replaces.
 
-    With start-first, this happens only if the task was prepared before the order was changed.
+    With start-first, this happens if the task takes over anonymous volumes with files, if its home
+    has no room for both, or if it was prepared before the order was changed.
     """
     new, old = slot.head, slot.kept
     if new is None or old is None:
@@ -242,6 +243,8 @@ def needs_predecessors_room(view: View, slot: Slot) -> bool:
         return True
     if new.node_id != old.node_id:
         return False
+    if new.status.volumes is not None and new.status.volumes.awaits_predecessor:
+        return True
     shared = set(assigned_resources_of(new)) & set(assigned_resources_of(old))
     others = [task for task in view.tasks.reserving(new.node_id) if task.id != new.id]
     capacity = Capacity(view.nodes.require(new.node_id), others)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from manager.cluster.homes import homes_of
 from manager.cluster.services import ACTIVE, PAUSED, UpdateKind, has_external_scheduler
 from manager.cluster.tasks import is_active, status_time
 from manager.scheduler.nodes import NodeChooser
@@ -18,7 +19,7 @@ from swarm.compat_messages import is_rebalance
 from swarm.contract import STICKY_LABEL
 from swarm.errors import PreconditionError
 from swarm.model import Service, SlotState, Task, TaskState, UpdateState, UpdateStatus
-from swarm.settings.local_data import is_sticky, unprotected_data
+from swarm.settings.local_data import is_labelled_sticky, unprotected_data
 
 MAX_MOVES: Final = 500
 """Maximum number of slots that one rebalance moves."""
@@ -87,7 +88,7 @@ def _why_not(view: View, service: Service) -> str:
         return "it is not a replicated service"
     if has_external_scheduler(view, service):
         return "it has an external scheduler"
-    if is_sticky(service.spec):
+    if is_labelled_sticky(service.spec) or homes_of(view, service.spec):
         return "it is sticky, so its slots stay with their data"
     if data := unprotected_data(service.spec):
         return (

@@ -206,7 +206,7 @@ class _Relocation:
 
 def _home_of(view: View, service: Service, number: int) -> str:
     slot = Slot(view, service, SlotKey(number), list(view.tasks.by_slot(service.id, number)))
-    slot.stick(homes_of(view, service.spec).get(number))
+    slot.stick(service, homes_of(view, service.spec).get(number))
     return slot.home
 
 

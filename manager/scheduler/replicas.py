@@ -73,7 +73,7 @@ class Replicas:
                 for task in slot.tasks
             )
             ranks[slot.key] = not runs, not slot.is_occupied, not node_id, seen[node_id], slot.key
-        if self._context.is_sticky:
+        if self._context.is_labelled_sticky or any(slot.home for slot in used):
             used.sort(key=lambda slot: slot.key)
         else:
             used.sort(key=lambda slot: ranks[slot.key])

@@ -80,7 +80,7 @@ class Residency:
             and node.spec.availability is NodeAvailability.DRAIN
             and meaning_of(node).runs_tasks
             and self._service.spec.replicated is not None
-            and not (self._context.is_sticky or self._context.has_old_manager)
+            and not (self._context.is_tied(task) or self._context.has_old_manager)
         )
 
     def is_lost(self, task: Task) -> bool:

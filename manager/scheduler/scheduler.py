@@ -29,7 +29,7 @@ from manager.scheduler.returns import Returns
 from manager.store import Change, Store, StoreObject, View
 from swarm.errors import InvariantError, SwarmError
 from swarm.identity.ids import new_id
-from swarm.model import Cluster, Network, Node, Service, SlotState, Task, TaskState
+from swarm.model import Cluster, Network, Node, Service, SlotHome, SlotState, Task, TaskState
 from swarm.settings.policy import Mode, mode_of
 from swarm.timing import MAX_SCHEDULER_PAUSE
 from swarm.util.durations import SECOND
@@ -168,8 +168,9 @@ class Scheduler:
                     for service in self._store.view.services.by_network(network):
                         self._plan_at(service.id)
                 case Cluster() if _has_same_annotations(change):  # Only slot homes have changed.
-                    for service in self._store.view.services.sticky():
-                        self._plan_at(service.id)
+                    for name in _services_with_changed_homes(change):
+                        if service := self._store.view.services.find(name):
+                            self._plan_at(service.id)
                 case Node() as node:
                     concerns_all = True
                     self._returns.observe(node)
@@ -304,6 +305,15 @@ def _has_same_annotations(change: Change) -> bool:
     )
 
 
+def _services_with_changed_homes(change: Change) -> list[str]:
+    """Return the names of the services whose homes differ after a change of the cluster."""
+    changed: set[SlotHome] = set()
+    for cluster in (change.old, change.new):
+        if isinstance(cluster, Cluster):
+            changed ^= set(cluster.slot_homes)
+    return sorted({home.service for home in changed})
+
+
 def _planning_inputs(item: StoreObject | None) -> object:
     """Return the parts of an object that plans depend on."""
     match item:
@@ -314,7 +324,8 @@ def _planning_inputs(item: StoreObject | None) -> object:
             frees_turn = is_updated and preparing and status.healthy_at is not None
             progress = preparing or status.state, is_prepared, frees_turn
             is_marked = item.slot_state is not None and item.slot_state.stopped
-            return item.node_id, item.desired_state, progress, is_marked
+            volumes = status.volumes if status.state >= TaskState.RUNNING else None
+            return item.node_id, item.desired_state, progress, is_marked, volumes
         case Node():
             return item.spec, item.role, item.status, item.description
         case Service():

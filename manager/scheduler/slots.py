@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from manager.cluster.tasks import (
     ended_by_itself,
     has_run,
+    has_started,
     is_active,
     is_assigned,
     is_current,
@@ -22,7 +23,7 @@ from manager.scheduler.restarts import has_run_to_end
 from manager.store import View
 from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState, UpdateState
 from swarm.reports.rollout import RolloutWait
-from swarm.settings.local_data import is_sticky
+from swarm.settings.local_data import holds_data, is_labelled_sticky
 
 EMPTY_STATE: Final = SlotState()
 
@@ -70,7 +71,8 @@ class Slot:
         new: the task that needs a node, if any.
         home: the node that has the data of a sticky slot. Empty if the slot may run anywhere.
         stored_home: the home recorded in the store, if any.
-        has_new_home: a task has run on ``home``, so the home must now be stored.
+        has_new_home: a task has shown where the data is, or that there is none, so ``home`` must
+            now be stored.
     """
 
     __slots__ = (
@@ -137,26 +139,44 @@ class Slot:
                 self.is_outdated = self._is_restarting = True
                 self.move_to = self.head.node_id
 
-    def stick(self, stored: SlotHome | None) -> None:
+    def stick(self, service: Service, stored: SlotHome | None) -> None:
         """Pin the slot to the node that has its data.
 
         Without a stored home, use the node where one of its tasks is running, last ran or is
-        starting.
+        starting. Unless the service is labelled as sticky, that task must have local data.
         """
         self.stored_home = stored
+        is_labelled = is_labelled_sticky(service.spec)
+        started = [task for task in self.tasks if has_started(task)]
         if stored is not None and stored.node_id:
-            self.home = stored.node_id
+            self.has_new_home = not is_labelled and self._has_no_data(service, stored, started)
+            self.home = "" if self.has_new_home else stored.node_id
             return
-        candidates = []
-        for task in self.tasks:
-            if stored is not None and not is_active(task):
-                continue  # the task was stopped when the slot's home was released
-            if has_run(task) or task.status.state is TaskState.STARTING:
-                candidates.append(task)
-        if candidates:
-            best = max(candidates, key=_evidence_of_data)
+        if stored is not None:  # The other tasks were stopped when the slot's home was released.
+            started = list(filter(is_active, started))
+        best = max(started, key=_evidence_of_data, default=None)
+        if best is not None and not is_labelled:
+            best = self._task_with_data(service, best, started)
+        if best is not None:
             self.home = best.node_id
             self.has_new_home = has_run(best)
+
+    def _task_with_data(self, service: Service, last: Task, started: list[Task]) -> Task | None:
+        """Return the last task if it has data, or the one to whose data a rollback returns."""
+        if holds_data(service.spec, last):
+            return last
+        if last in self._current:
+            return None
+        restored = [task for task in started if task in self._current]
+        best = max(restored, key=_evidence_of_data, default=None)
+        return best if best is not None and holds_data(service.spec, best) else None
+
+    def _has_no_data(self, service: Service, home: SlotHome, started: list[Task]) -> bool:
+        """Return whether a slot's home has reported that the current spec stores nothing there."""
+        last = max(started, key=_evidence_of_data, default=None)
+        if last is None or last.status.volumes is None or last.node_id != home.node_id:
+            return False
+        return has_run(last) and last in self._current and not holds_data(service.spec, last)
 
     @property
     def has_changed(self) -> bool:
@@ -271,7 +291,7 @@ def _is_to_move(service: Service, head: Task, state: SlotState) -> bool:
         and (status.state, status.started_at) == (UpdateState.UPDATING, state.update)
         and head.status.state is TaskState.RUNNING
         and head.desired_state is TaskState.RUNNING
-        and not is_sticky(service.spec)
+        and not is_labelled_sticky(service.spec)
     )
 
 

@@ -9,6 +9,8 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 
 from manager.cluster.tasks import (
+    has_anonymous_volumes,
+    has_started,
     is_active,
     is_assigned,
     is_live,
@@ -21,7 +23,12 @@ from manager.scheduler.nodes import Choice, NodeChooser
 from manager.scheduler.obstacles import Obstacles
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import NewTask, Slot
-from manager.scheduler.volumes import why_not_at_files, why_not_at_pin, why_not_home
+from manager.scheduler.volumes import (
+    node_with_anonymous_volumes,
+    why_not_at_files,
+    why_not_at_pin,
+    why_not_home,
+)
 from manager.store import View
 from swarm.model import Node, Service, Task, TaskState
 from swarm.presence import is_disconnected
@@ -108,12 +115,24 @@ class Starter:
         earlier = [task for task in slot.tasks if task is not own and self._may_be_running(task)]
         if not self.start_first:
             return not earlier and slot.kept is None
-        # A task that was prepared under stop-first may have the ports or resources of a stopping
-        # one.
+        if (own is None or own.status.state < TaskState.READY) and self._must_prepare(slot):
+            return False
+        # A prepared task may have the ports, resources or volumes of a stopping one.
         is_prepared = own is not None and is_assigned(own)
         if is_prepared and needs_predecessors_room(self.view, slot):
             return False
         return not is_prepared or all(is_active(slot.planned(task)) for task in earlier)
+
+    def _must_prepare(self, slot: Slot) -> bool:
+        """Return whether only a prepared task can tell if start-first is possible in a slot.
+
+        It goes to its predecessor's node, where it may need that task's volumes or room.
+        """
+        if not self.may_prepare:
+            return False
+        reserving = self.view.tasks.reserving(slot.home) if slot.home else ()
+        running = [task for task in slot.tasks if has_started(task) and self._may_be_running(task)]
+        return any(has_anonymous_volumes(task) or task in reserving for task in running)
 
     def _may_be_running(self, task: Task) -> bool:
         return may_run_command(self.view, task)
@@ -126,12 +145,14 @@ class Starter:
         # A desired state cannot be lowered again, so a task whose desired state is RUNNING must
         # stay unassigned for as long as it has to wait.
         may_prepare = self.may_prepare and slot.key.number not in self.fixed
-        if slot.kept is not None and not self.start_first:
+        is_prepared_first = new.desired_state is TaskState.READY and self._must_prepare(slot)
+        takes_room = not self.start_first or is_prepared_first
+        if slot.kept is not None and takes_room:
             may_prepare = True
             new.predecessor = slot.kept
         may_assign = may_start or (may_prepare and new.desired_state is TaskState.READY)
         if may_assign and obstacle is None:
-            choice = self._choose(slot)
+            choice = self._choose(slot, takes_room=takes_room)
             if choice is not None:
                 new.node_id, new.resources = choice
                 if may_start and (pending or slot.state.start_at is not None):
@@ -167,7 +188,8 @@ class Starter:
             return None
         return node_with_files(self.view, self.service, slot.state)
 
-    def _choose(self, slot: Slot) -> Choice | None:
+    def _choose(self, slot: Slot, *, takes_room: bool) -> Choice | None:
+        """Choose a node. With ``takes_room``, the task may use what its predecessor reserves."""
         chooser = self.chooser()
         nodes = self.view.nodes
         only = nodes.get(slot.home or slot.key.node_id)
@@ -185,15 +207,24 @@ class Starter:
         # Prefer the node that has pulled the image, or that only the predecessor makes look full.
         pulling = [task for task in slot.tasks if is_pull_only(task) and is_live(task)]
         earlier = pulling + [task for task in slot.tasks if self._may_be_running(task)]
+        if only is None and (node := node_with_anonymous_volumes(self.view, slot)):
+            there = [task for task in earlier if task.node_id == node.id]
+            choice = chooser.choose_only(node) or self._choose_in_place(
+                slot, there, takes_room=takes_room
+            )
+            if choice is not None:
+                return choice
         has_limit = placement_of(self.service.spec.task).max_replicas > 0
         if pulling or (has_limit and slot.kept is not None and not self.start_first):
-            choice = self._choose_in_place(slot, earlier)
+            choice = self._choose_in_place(slot, earlier, takes_room=takes_room)
             if choice is not None:
                 return choice
         choice = chooser.choose() if only is None else chooser.choose_only(only)
-        return choice or self._choose_in_place(slot, earlier)
+        return choice or self._choose_in_place(slot, earlier, takes_room=takes_room)
 
-    def _choose_in_place(self, slot: Slot, earlier: list[Task]) -> Choice | None:
+    def _choose_in_place(
+        self, slot: Slot, earlier: list[Task], *, takes_room: bool
+    ) -> Choice | None:
         """Try to place a replacement on the node of the task that it replaces."""
         earlier = [task for task in earlier if slot.home in {"", task.node_id}]
         node = self.view.nodes.get(earlier[0].node_id) if earlier else None
@@ -201,5 +232,5 @@ class Starter:
             return None
         ids = [task.id for task in earlier if task.node_id == node.id]
         kept = [task.id for task in earlier if task.id in ids and is_active(slot.planned(task))]
-        stopping = () if self.start_first else ids
+        stopping = ids if takes_room else ()
         return self.chooser().choose_in_place(node, stopping=stopping, kept=kept)

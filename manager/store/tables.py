@@ -28,7 +28,7 @@ from swarm.model import (
     UpdateState,
 )
 from swarm.settings import addressing
-from swarm.settings.local_data import is_sticky
+from swarm.settings.local_data import is_labelled_sticky
 from swarm.settings.policy import STACK_LABEL
 from swarm.specs import container_of, writable_sources_of
 from swarm.util.caching import bytes_cache
@@ -348,7 +348,7 @@ class ServiceTable(ObjectTable[Service]):
         return ("file", file_id) in self._index or ("previous", "file", file_id) in self._index
 
     def sticky(self) -> tuple[Service, ...]:
-        """Return the sticky services, whose replicas stay on the nodes that have their data."""
+        """Return the services that are labelled as sticky."""
         return self._select(("sticky",))
 
     def reserving(self, address: IPAddress) -> tuple[Service, ...]:
@@ -368,7 +368,7 @@ class ServiceTable(ObjectTable[Service]):
         if item.previous_spec is not None:
             for key in _file_keys(item.previous_spec.task.container):
                 yield "previous", *key
-        if is_sticky(item.spec):
+        if is_labelled_sticky(item.spec):
             yield ("sticky",)
         is_unfinished = item.update_status is not None and item.update_status.state in _UNFINISHED
         specs = [item.spec]

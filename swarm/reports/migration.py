@@ -14,6 +14,7 @@ class Code(StrEnum):
     NOT_LEADER = "not-leader"
     LOCAL_TASKS = "local-tasks"
     LOCAL_DATA = "local-data"
+    STAYS_WITH_DATA = "stays-with-data"
     KERNEL = "kernel"
     MOUNT_POINT = "mount-point"
     BAD_CHOICE = "bad-choice"

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final, NamedTuple
 
 from swarm.contract import SCHEDULER_LABEL, STICKY_LABEL
 from swarm.model import ServiceSpec
-from swarm.settings.local_data import is_data, is_sticky
+from swarm.settings.local_data import is_data, is_labelled_sticky, is_per_task
+from swarm.settings.shared_mounts import SHARED_MOUNTS_LABEL, is_shared
 from swarm.specs import mounts_of, placement_of, update_config_of
 
 SECOND_WRITER: Final = "a second database or server on the same files can destroy them"
 """The reason in a warning to a user who starts a container beside a service's task."""
-
-_PER_TASK: Final = re.compile(r"\.Task\.(ID|Name)\b")
 
 
 class Risk(NamedTuple):
@@ -24,14 +22,20 @@ class Risk(NamedTuple):
 
 
 def inherited_data(spec: ServiceSpec) -> list[str]:
-    """Return the volumes and host paths that both a task and its replacement write to."""
-    sources = {mount.source for mount in mounts_of(spec.task) if is_data(mount)}
-    return sorted(source for source in sources if not _PER_TASK.search(source))
+    """Return the volumes and host paths that both a task and its replacement write to.
+
+    Those that the service's labels let several writers use do not count.
+    """
+    sources = set()
+    for mount in filter(is_data, mounts_of(spec.task)):
+        if not (is_per_task(mount.source) or is_shared(spec.annotations.labels, mount.target)):
+            sources.add(mount.source)
+    return sorted(sources)
 
 
 def must_stop_first(spec: ServiceSpec) -> bool:
     """Return whether a task must end before its replacement starts, whatever the update order."""
-    return is_sticky(spec) and bool(inherited_data(spec))
+    return is_labelled_sticky(spec) and bool(inherited_data(spec))
 
 
 def start_first_orders(spec: ServiceSpec) -> list[str]:
@@ -72,12 +76,17 @@ def two_writers(spec: ServiceSpec) -> list[Risk]:
         )
         fix = (
             f"run 'swarm service update {options} {name}' or change the order in the stack file;"
-            f" if the data may be shared, add the label {STICKY_LABEL}=false"
+            f" if the data may be shared, name those mounts in the label {SHARED_MOUNTS_LABEL}"
         )
         return [Risk(text, fix)]
     shared = [source for source in data if ".Task.Slot" not in source]
     replicas = spec.replicated.replicas if spec.replicated else 0
-    if is_sticky(spec) and shared and replicas > 1 and placement_of(spec.task).max_replicas != 1:
+    if (
+        is_labelled_sticky(spec)
+        and shared
+        and replicas > 1
+        and placement_of(spec.task).max_replicas != 1
+    ):
         text = f"replicas of service {name} that share a node all write to {', '.join(shared)}"
         fix = (
             f"run 'swarm service update --replicas-max-per-node 1 {name}' or use"

@@ -22,7 +22,7 @@ from swarm.presence import meaning_of
 from swarm.reports.facts import NodeFacts, ProbeFacts
 from swarm.reports.rollout import RolloutReport
 from swarm.reports.stalls import Stall
-from swarm.settings.local_data import is_sticky
+from swarm.settings.local_data import may_have_homes
 from swarmctl.warnings.policy import Finding
 
 
@@ -97,7 +97,7 @@ class ClusterFacts:
 
     def homes_of(self, service: Service) -> list[SlotHome]:
         name = service.spec.annotations.name
-        if not is_sticky(service.spec):
+        if not may_have_homes(service.spec):
             return []
         own = [home for home in self.homes if home.service == name and home.node_id]
         return sorted(own, key=lambda home: home.slot)

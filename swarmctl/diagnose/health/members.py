@@ -178,7 +178,7 @@ def _fate(facts: ClusterFacts, task: Task) -> str:
     service = facts.services.get(task.service_id)
     if service is None or service.job_status or task.desired_state is TaskState.REMOVE:
         return ""
-    has_data = bool(unprotected_data(service.spec))
+    has_data = bool(unprotected_data(service.spec) or facts.homes_of(service))
     tasks = facts.tasks_of(service)
     if task.slot and any(other.slot == task.slot and facts.is_running(other) for other in tasks):
         if has_data:

@@ -6,10 +6,11 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.contract import STICKY_LABEL
 from swarm.model import Node, ServiceSpec
-from swarm.reports.writers import inherited_data, sticky_warnings
+from swarm.reports.writers import sticky_warnings
 from swarm.settings.label_values import is_on
-from swarm.settings.local_data import is_sticky, risk_of
+from swarm.settings.local_data import is_data, is_labelled_sticky, is_per_task, is_sticky, risk_of
 from swarm.settings.policy import STACK_LABEL
+from swarm.specs import mounts_of
 from swarmctl.engineapi.request import Call
 
 
@@ -20,18 +21,20 @@ async def protect_data(
     name = spec.annotations.name
     labels = spec.annotations.labels
     warnings = []
-    loses_homes = STICKY_LABEL not in labels and await _has_data_at_home(call, spec, current)
-    if loses_homes and is_deployment(call, spec):
-        labels[STICKY_LABEL] = current.annotations.labels[STICKY_LABEL] if current else "true"
-        warnings.append(
-            f"service {name} stays sticky, although its stack file does not say so: add"
-            f' {STICKY_LABEL}: "true" to its deploy.labels, or "false" to let it leave its data'
-        )
-    elif loses_homes and current is None:
-        warnings.append(
-            f"service {name} was sticky before it was removed: without --sticky, its tasks can"
-            " start on nodes without their data"
-        )
+    is_unprotected = not is_sticky(codec.decode(ServiceSpec, spec))
+    if STICKY_LABEL not in labels and await _was_sticky(call, spec, current):
+        if is_deployment(call, spec) and (current is not None or is_unprotected):
+            labels[STICKY_LABEL] = current.annotations.labels[STICKY_LABEL] if current else "true"
+        if is_unprotected and STICKY_LABEL in labels:
+            warnings.append(
+                f"service {name} stays sticky, although its stack file does not say so: add"
+                f' {STICKY_LABEL}: "true" to its deploy.labels, or "false" to let it leave its data'
+            )
+        elif is_unprotected and current is None:
+            warnings.append(
+                f"service {name} was sticky before it was removed: without --sticky, its tasks can"
+                " start on nodes without their data"
+            )
     if is_on(labels, STICKY_LABEL):
         warnings += sticky_warnings(codec.decode(ServiceSpec, spec))
     return warnings
@@ -47,15 +50,17 @@ def is_deployment(call: Call, spec: specs_pb2.ServiceSpec) -> bool:
     return call.from_docker_command and STACK_LABEL in spec.annotations.labels and not is_edit
 
 
-async def _has_data_at_home(
+async def _was_sticky(
     call: Call, spec: specs_pb2.ServiceSpec, current: specs_pb2.ServiceSpec | None
 ) -> bool:
     if spec.WhichOneof("mode") in {"global", "global_job"}:
         return False
-    if not inherited_data(codec.decode(ServiceSpec, spec)):
-        return False
+    mounts = mounts_of(codec.decode(ServiceSpec, spec).task)
+    data = [mount for mount in mounts if is_data(mount) and not is_per_task(mount.source)]
     if current is not None:
-        return is_on(current.annotations.labels, STICKY_LABEL)
+        return bool(data) and is_on(current.annotations.labels, STICKY_LABEL)
+    if not any(mount.type == specs_pb2.MOUNT_TYPE_BIND for mount in data):
+        return False  # The managers keep a service with its volumes.
     homes = (await call.daemon.cluster()).slot_homes  # Homes outlive 'stack rm'.
     return any(home.service == spec.annotations.name for home in homes)
 
@@ -70,11 +75,13 @@ async def drain_warnings(call: Call, node_id: str) -> list[str]:
     for task in await call.daemon.tasks.list(node_ids=[node_id], desired_states=states):
         slots.setdefault(task.service_id, set()).add(task.slot)
     nodes = [codec.decode(Node, node) for node in await call.daemon.nodes.list()]
+    homes = (await call.daemon.cluster()).slot_homes
+    residents = {home.service for home in homes if home.node_id == node_id}
     warnings = []
     for service in await call.daemon.services.with_ids(slots.keys() - {""}):
         spec = codec.decode(ServiceSpec, service.spec)
         name = spec.annotations.name
-        if is_sticky(spec):
+        if is_labelled_sticky(spec) or name in residents:
             warnings.append(
                 f"service {name} is sticky: its tasks on this node stop, and wait"
                 " until the node is active again"

@@ -206,9 +206,9 @@ def test_a_demoted_manager_is_resumed_and_keeps_the_tasks_of_managers():
 @pytest.mark.parametrize(
     ("mount", "constraint", "lost"),
     [
-        ({"type": specs_pb2.MOUNT_TYPE_VOLUME, "source": "data"}, "", "its volume data"),
+        ({"type": specs_pb2.MOUNT_TYPE_VOLUME, "source": "data"}, "", ""),
         ({"source": "/srv/db"}, "", "its files in /srv/db"),
-        ({"type": specs_pb2.MOUNT_TYPE_VOLUME, "source": "data"}, "node.id==m1", ""),
+        ({"source": "/srv/db"}, "node.id==m1", ""),
         ({"source": "/srv/db", "read_only": True}, "", ""),
         ({"source": "/var/run/docker.sock"}, "", ""),
     ],
@@ -220,6 +220,19 @@ def test_data_that_a_drain_would_leave_behind_is_named(mount, constraint, lost):
     state = state_of(db, task(db, node_id="m1"))
     expected = [f"db may start on another node, without {lost}"] if lost else []
     assert describe(state, convert(state, 0).view, [])["StrandedByDrain"] == expected
+
+
+@pytest.mark.parametrize("label", [None, "true", "false"])
+def test_services_that_no_longer_fail_over_are_named(label):
+    db = service("db")
+    db.spec.task.container.mounts.add(target="/d", type=specs_pb2.MOUNT_TYPE_VOLUME, source="data")
+    if label:
+        db.spec.annotations.labels["overswarm.sticky"] = label
+    state = state_of(db, task(db, node_id="m1"))
+    converted = convert(state, 0)
+    findings = describe(state, converted.view, converted.findings)["Findings"]
+    found = [(it["Name"], it["Severity"]) for it in findings if it["Code"] == "stays-with-data"]
+    assert found == ([] if label else [("db", "warning")])
 
 
 def test_a_drain_is_known_to_end_a_service_without_restarts():

@@ -135,9 +135,9 @@ def test_a_rebalance_never_leaves_data_behind(world):
     container = specs_pb2.ContainerSpec(image="app", mounts=[mount]).SerializeToString()
     spec = world.spec("web", replicas=2)
     spec = replace(spec, task=replace(spec.task, container=container))
-    for labels, error in ({}, "would leave data behind"), ({STICKY_LABEL: "true"}, "it is sticky"):
+    for labels in {}, {STICKY_LABEL: "true"}:
         crowd(world, labelled(spec, labels))
-        with pytest.raises(PreconditionError, match=error):
+        with pytest.raises(PreconditionError, match="it is sticky"):
             moves(world)
     deploy(world, labelled(spec, {STICKY_LABEL: "false"}))
     assert moves(world) == [(2, "n2")]
@@ -170,7 +170,7 @@ def test_a_rehearsal_predicts_a_drain_and_changes_nothing(world):
         ("agent", "stop", "the service is global", ""),
         ("db.1", "wait", "its data is on this node", ""),
         ("dump.0", "wait", "its next run needs this node's data", ""),
-        ("files.1", "move", "it leaves uploads behind", running(world, "files")[0].node_id),
+        ("files.1", "wait", "its data is on this node", ""),
         ("once.1", "stop", "its restart policy allows no replacement", ""),
         ("pinned.1", "wait", reasons(world, "pinned")[0], ""),
         ("web.1", "move", "", running(world)[0].node_id),

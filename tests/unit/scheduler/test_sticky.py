@@ -238,7 +238,7 @@ def test_only_managers_need_the_feature(world, role):
 @pytest.mark.parametrize(
     ("mount", "is_at_risk"),
     [
-        ({}, True),
+        ({}, False),
         ({"type": "MOUNT_TYPE_BIND", "source": "/srv/db"}, True),
         ({"type": "MOUNT_TYPE_BIND", "source": "/var/run/docker.sock"}, False),
         ({"read_only": True}, False),
