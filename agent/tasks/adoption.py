@@ -21,7 +21,6 @@ from agent.tasks.container import ContainerLostError, Observed, ResumeAgainError
 from agent.tasks.engine_container import NOT_FOUND
 from agent.tasks.image import CREATE_TIMEOUT, ImageContainer
 from agent.tasks.podman_wiring import PodmanWiring
-from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import DOCKER_SOCKET, FORMER_MANAGER_LABEL, REPLACE_SUFFIX, USER_AGENT
 from swarm.docker.client import Engine, EngineError
 from swarm.docker.containers import endpoints_of
@@ -150,7 +149,7 @@ class AdoptedContainer(ImageContainer):
         self._wiring.is_adopted = True
         old_id = self._id
         description = await self._call("GET", "json")
-        _reuse_anonymous_volumes(self._spec, description["Mounts"])
+        self._volumes.reuse(description, self._spec)
         await self._delete_spare()  # it may lack some of its networks
         try:
             await self._create()
@@ -184,16 +183,3 @@ class AdoptedContainer(ImageContainer):
                 if error.code != NOT_FOUND:
                     raise
             self._spare_id = ""
-
-
-def _reuse_anonymous_volumes(spec: specs_pb2.ContainerSpec, mounts: list[dict[str, Any]]) -> None:
-    """Add an old container's anonymous volumes to the spec of its replacement, by name."""
-    named = {mount.target for mount in spec.mounts if mount.source}
-    volumes = {}
-    for old_mount in mounts:
-        if old_mount["Type"] == "volume" and old_mount["Destination"] not in named:
-            volumes[old_mount["Destination"]] = old_mount["Name"]
-    for mount in spec.mounts:
-        mount.source = volumes.pop(mount.target, mount.source)
-    for target, name in volumes.items():
-        spec.mounts.add(type=specs_pb2.MOUNT_TYPE_VOLUME, source=name, target=target)

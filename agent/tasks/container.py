@@ -10,7 +10,7 @@ from agent.runtime.logs import LogLine
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import State
 from agent.tasks.silence import Holdup, Outage
-from swarm.model import PortConfig, TaskReason
+from swarm.model import PortConfig, TaskReason, TaskVolumes
 
 
 class ContainerLostError(Exception):
@@ -55,6 +55,7 @@ class Observed:
         ports: the ports that the runtime publishes on this host.
         stop_signal: as reported by the engine, which knows the default of the image.
         stop_grace: the stop grace period that the container was created with, if any.
+        volumes: what the managers need to know about its volumes, if it has an image.
         warnings: the engine's warnings, such as about a limit that it ignores. Only the snapshot
             that follows the container's creation has them.
     """
@@ -71,6 +72,7 @@ class Observed:
     warnings: tuple[str, ...] = ()
     stop_signal: str = ""
     stop_grace: float | None = None
+    volumes: TaskVolumes | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,6 +23,7 @@ from agent.runtime.logs import LogLine
 from agent.runtime.session import CommandSession
 from agent.runtime.spec import CommandError, State
 from agent.tasks import image_spec
+from agent.tasks.anonymous_volumes import AnonymousVolumes
 from agent.tasks.container import (
     Command,
     ContainerLostError,
@@ -90,6 +91,8 @@ class ImageContainer(EngineContainer):
         self._local_image = ""  # the name of a swarm image in the engine
         self._secrets = TaskFiles(host.settings.run_dir, self._key, self._read_file)
         self._kept = KeptFiles(task)
+        self._volumes = AnonymousVolumes(task)
+        self._volume_report = task.status.volumes
         self._silence = SilenceWatch(host, task, lambda: self._id)
         self._restarts = RestartWatch(host)
         self._health_interval = 0.0  # 0 if there is no health check
@@ -140,7 +143,13 @@ class ImageContainer(EngineContainer):
         self._restarts.note(description["State"])
         health = Health(description)
         self._health_interval = max(health.interval, MIN_HEALTH_INTERVAL) if health.command else 0
-        observed = await super()._interpret(description)
+        if self._volume_report is None and self._task.spec.container is not None:
+            with contextlib.suppress(SwarmError):  # The next inspection tries again.
+                engine = await self._engine.require()
+                self._volume_report = await self._volumes.report_found(
+                    engine, description, self._spec
+                )
+        observed = replace(await super()._interpret(description), volumes=self._volume_report)
         if self._startup is not None:
             observed = self._startup.judge(observed, health)
         elif observed.state is State.RUNNING and not observed.healthy and not observed.unhealthy:
@@ -214,13 +223,13 @@ class ImageContainer(EngineContainer):
 
     async def _create(self) -> None:
         engine = await self._engine.require()
-        if engine.version.podman:
-            for volume in image_spec.volume_requests(self._spec):
-                await engine.api.call("POST", "/volumes/create", volume)
+        name = quote(self._local_image or self._spec.image, safe="/:@")
+        image = await engine.api.call("GET", f"/images/{name}/json")
+        await self._volumes.choose(engine, self._spec, image)
         network = await self._wiring.prepare(self._spec)
         if self._startup is not None:
             spec = self._spec
-            check = await self._health_command(engine)
+            check = self._health_command(image)
             settings = (*spec.command, *spec.args, *spec.env)
             hosts = own_hosts(self._task, check, spec.hosts, spec.hostname, settings)
             network = replace(network, hosts=(*network.hosts, *hosts))
@@ -230,7 +239,28 @@ class ImageContainer(EngineContainer):
             secrets = await asyncio.to_thread(
                 self._secrets.write, self._spec, users, groups, engine.root
             )
+        warnings = await self._create_container(engine, network, secrets)
+        if await self._volumes.revise(engine, self._id):
+            await self._delete(self._id)
+            warnings = await self._create_container(engine, network, secrets)
+        self._volume_report = await self._volumes.report_new(engine, self._id, self._spec)
+        self.observed = Observed(
+            state=State.CREATED,
+            container_id=self._id,
+            warnings=warnings,
+            volumes=self._volume_report,
+        )
+        await self._wiring.add_networks(self._id, network)
+
+    async def _create_container(
+        self, engine: Adapter, network: image_spec.NetworkSettings, secrets: Mapping[str, Path]
+    ) -> tuple[str, ...]:
+        """Create the container with the chosen volumes, and return the warnings about it."""
+        if engine.version.podman:
+            for volume in image_spec.volume_requests(self._volumes.apply(self._spec)):
+                await engine.api.call("POST", "/volumes/create", volume)
         request = self._request(engine.version, network, secrets)
+        request["Labels"] |= self._volumes.labels
         if self._local_image:
             request["Image"] = self._local_image
         await self._kept.apply(engine, request)
@@ -239,16 +269,12 @@ class ImageContainer(EngineContainer):
             "POST", "/containers/create", request, query=query, timeout=CREATE_TIMEOUT
         )
         self._id = str(answer["Id"])
-        warnings = (*map(str, answer.get("Warnings") or ()), *self._kept.warnings)
-        self.observed = Observed(state=State.CREATED, container_id=self._id, warnings=warnings)
-        await self._wiring.add_networks(self._id, network)
+        return (*map(str, answer.get("Warnings") or ()), *self._kept.warnings)
 
-    async def _health_command(self, engine: Adapter) -> list[str]:
+    def _health_command(self, image: Mapping[str, Any]) -> list[str]:
         """Return the health check of the future container, which may be that of its image."""
         if test := self._spec.healthcheck.test:
             return check_command({"Healthcheck": {"Test": test}})
-        name = quote(self._local_image or self._spec.image, safe="/:@")
-        image = await engine.api.call("GET", f"/images/{name}/json")
         return check_command(image.get("Config") or {})
 
     def _request(
@@ -258,8 +284,9 @@ class ImageContainer(EngineContainer):
         secrets: Mapping[str, Path],
     ) -> dict[str, Any]:
         """Return the request that creates the container."""
+        spec = self._volumes.apply(self._spec)
         return image_spec.container_request(
-            self._task, self._spec, engine=engine, network=network, secrets=secrets
+            self._task, spec, engine=engine, network=network, secrets=secrets
         )
 
     async def connect(self) -> None:
@@ -493,17 +520,7 @@ class ImageContainer(EngineContainer):
             with contextlib.suppress(UnavailableError):
                 await self._find()
         for container_id in filter(None, (self._id, self._pause_id)):
-            try:
-                with self._engine.busy.watching(container_id):
-                    await self._engine.call(
-                        "DELETE",
-                        f"/containers/{container_id}",
-                        query={"force": "1", "v": "1"},
-                        timeout=CREATE_TIMEOUT,
-                    )
-            except EngineError as error:
-                if error.code != NOT_FOUND:
-                    raise
+            await self._delete(container_id)
         self._id = self._pause_id = ""
         self.observed = None
         with contextlib.suppress(SwarmError):  # The search for strays also finds it.
@@ -513,3 +530,20 @@ class ImageContainer(EngineContainer):
         name_files = self._host.settings.state_dir / "tasks" / self._key
         await on_disk(shutil.rmtree, name_files, ignore_errors=True)
         await self._wiring.remove()
+
+    async def _delete(self, container_id: str) -> None:
+        """Delete a container, with those of its anonymous volumes that no later task needs."""
+        path = f"/containers/{container_id}"
+        engine = await self._engine.require()
+        try:
+            with self._engine.busy.watching(container_id):
+                container = await self._engine.call("GET", f"{path}/json", timeout=CREATE_TIMEOUT)
+                keeps_volumes = await self._volumes.preserve(engine, container)
+                query = {"force": "1", "v": str(int(not keeps_volumes))}
+                await self._engine.call("DELETE", path, query=query, timeout=CREATE_TIMEOUT)
+        except EngineError as error:
+            if error.code != NOT_FOUND:
+                raise
+            return
+        if not keeps_volumes:
+            await self._volumes.release(engine, container)

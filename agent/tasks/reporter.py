@@ -112,6 +112,7 @@ class Reporter:
             run_time=healthy_for if is_timed else None,
             healthy_at=None if healthy_for is None else now - healthy_for,
             reason=reason,
+            volumes=None if observed is None else observed.volumes,
         )
         self._session.report(self._task_id, status)
 

@@ -144,7 +144,8 @@ class FakeEngine:
 
     async def inspect_image(self, request: web.Request) -> web.Response:
         self.image_inspections += 1
-        known = request.match_info["name"] in self.images
+        name = request.match_info["name"]
+        known = not self.images.isdisjoint({name, f"{name}:latest"})
         return web.json_response({}, status=200 if known else 404)
 
     async def list(self, request: web.Request) -> web.Response:
