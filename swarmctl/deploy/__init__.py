@@ -13,7 +13,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
   ``trees``, ``carried_files`` and ``server_directory``.
 - ``pull_policy``: whether an image comes from its registry, or from this node.
 - ``rebuilds``: whether a built image is the deployed one in all but its digest.
-- ``image_volumes``: adds the volumes that only an image declares.
+- ``image_volumes``: lists the volumes that only an image declares, for Docker's nodes.
 - ``data``, ``host_ties``: find a service's data, and what else it needs from one host.
 - ``placement``: keeps services on those nodes.
 - ``pins``: the constraints that do so.

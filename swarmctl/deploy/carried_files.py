@@ -17,10 +17,10 @@ from swarm.api.docker.swarmkit.specs_pb2 import FileTarget, SecretSpec, ServiceS
 from swarm.api.docker.swarmkit.types_pb2 import Annotations
 from swarm.contract import PROJECT_LABEL
 from swarm.docker.file_archive import ARCHIVE_MODE, Entry, is_archive, pack, serialize
+from swarm.docker.replica_volumes import normal_target
 from swarm.features import Feature
 from swarmctl.deploy.health import lacks
 from swarmctl.deploy.model import ClusterState, FileName, Project, Stack, StackService
-from swarmctl.deploy.mounts import normal_target
 
 _STEM_LENGTH: Final = 44  # leaves room for the hash and the suffix in a name of 63 characters
 

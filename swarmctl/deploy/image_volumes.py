@@ -1,7 +1,7 @@
-"""Keeps the data in volumes that only an image declares, with ``VOLUME`` in its Dockerfile.
+"""Keeps the data in an image's volumes on nodes that would not, such as Docker's.
 
-Compose hands such a volume on to the next container, whereas each task would get an empty one.
-They are therefore added to the project, as if its file listed them as anonymous volumes.
+Overswarm's nodes give each replica a volume at such a path. For the others, the volumes are added
+to the project, as if its file listed them as anonymous volumes. Both ways yield the same names.
 """
 
 from __future__ import annotations
@@ -9,59 +9,44 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import STICKY_LABEL
 from swarm.docker.convert import Json
-from swarm.settings.label_values import boolean_of
+from swarm.docker.replica_volumes import normal_target
+from swarm.features import Feature
+from swarm.settings.local_data import may_leave_data
+from swarmctl.deploy.health import lacks
 from swarmctl.deploy.model import ClusterState, Project, Stack, StackService
-from swarmctl.deploy.mounts import normal_target
-from swarmctl.deploy.specs import is_job, labels_of, mode_of
+from swarmctl.deploy.specs import is_job, labels_of
 
 _MARK: Final = "overswarm-image-volume"
 """The label by which a later deployment recognises these volumes without the image."""
 
 
-class ImageVolumes(NamedTuple):
-    """The targets of an image's volumes that keep their data, and of those that do not."""
-
-    kept: set[str]
-    lost: set[str]
-
-
 def is_disposable(spec: specs_pb2.ServiceSpec) -> bool:
     """Return whether nobody expects the volumes of a service's image to outlive a task."""
-    return is_job(spec) or boolean_of(labels_of(spec), STICKY_LABEL) is False
+    return is_job(spec) or may_leave_data(labels_of(spec))
 
 
-def can_gain_volumes(service: StackService, reference: str, cluster: ClusterState) -> bool:
-    """Return whether adding volumes to a service with the image ``reference`` does no harm.
+def needs_listed_volumes(service: StackService, reference: str, cluster: ClusterState) -> bool:
+    """Return whether a service with the image ``reference`` must list that image's volumes.
 
-    Volumes make it sticky, which defeats several replicas and start-first updates. Adding them
-    also replaces its task, and so must wait for a new image.
+    Adding them replaces its tasks, and so must wait for a new image.
     """
-    spec = service.spec
     deployed = cluster.services.get(service.name)
     if deployed is not None and deployed.spec.task.container.image == reference:
         return False
-    is_single = mode_of(spec) == "replicated" and spec.replicated.replicas <= 1
-    return is_single and spec.update.order != specs_pb2.UPDATE_ORDER_START_FIRST
+    allowed = (cluster.nodes[node_id] for node_id in cluster.allowed_nodes(service.spec))
+    return any(lacks(node, Feature.ANONYMOUS_VOLUMES) for node in allowed)
 
 
-def choose_volumes(
-    service: StackService, image: Json | None, cluster: ClusterState, *, can_gain: bool
-) -> ImageVolumes:
-    """Decide about the volumes of a service's image. ``image`` is None if this node lacks it."""
-    in_file = {mount.target for mount in service.spec.task.container.mounts}
-    earlier = _added_earlier(cluster, service.name) - in_file
-    if image is None:
-        return ImageVolumes(earlier, set())
-    paths = (image.get("Config") or {}).get("Volumes") or ()
-    declared = set(map(normal_target, paths)) - in_file
-    if can_gain:
-        return ImageVolumes(declared, set())
-    return ImageVolumes(earlier, declared - earlier)
+def choose_volumes(service: StackService, image: Json | None, cluster: ClusterState) -> set[str]:
+    """Return the targets to add: those of ``image``, or without one, those added earlier."""
+    targets = _added_earlier(cluster, service.name)
+    if image is not None:
+        targets = set(map(normal_target, (image.get("Config") or {}).get("Volumes") or ()))
+    return targets - {mount.target for mount in service.spec.task.container.mounts}
 
 
 def deployed_volumes(stack: Stack, cluster: ClusterState) -> dict[str, set[str]]:
@@ -69,7 +54,7 @@ def deployed_volumes(stack: Stack, cluster: ClusterState) -> dict[str, set[str]]
     targets = {}
     for service in stack.services.values():
         if not is_disposable(service.spec):
-            targets[service.key] = choose_volumes(service, None, cluster, can_gain=False).kept
+            targets[service.key] = choose_volumes(service, None, cluster)
     return targets
 
 

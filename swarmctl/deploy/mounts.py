@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import posixpath
 import re
 from typing import Final
 
@@ -11,6 +9,7 @@ from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import BindOptions, Mount, TmpfsOptions, VolumeOptions
 from swarm.api.docker.swarmkit.types_pb2 import Driver
 from swarm.docker.convert import Json
+from swarm.docker.replica_volumes import SLOT_TEMPLATE, normal_target, replica_volume
 from swarmctl.deploy.model import Project, Report
 from swarmctl.deploy.values import choice, escape_template, file_mode, size
 
@@ -34,11 +33,6 @@ def mounts(project: Project, key: str, report: Report) -> list[Mount]:
         mount.target = escape_template(target)
         by_target[target] = mount
     return [by_target[target] for target in sorted(by_target)]
-
-
-def normal_target(path: str) -> str:
-    """Normalise a path in a container, so that two spellings do not become two mounts."""
-    return posixpath.normpath(posixpath.join("/", path))
 
 
 def _check_paths(mount: Mount, report: Report) -> None:
@@ -93,8 +87,8 @@ def _volume(project: Project, key: str, entry: Json) -> Mount:
         definition = project.config["volumes"][entry["source"]]
     else:
         # Compose hands an anonymous volume on to the next container. Tasks need a name for that.
-        digest = hashlib.sha256(normal_target(entry["target"]).encode()).hexdigest()[:8]
-        definition = {"name": f"{project.service_name(key)}_{digest}_" + "{{.Task.Slot}}"}
+        name = replica_volume(project.service_name(key), entry["target"], SLOT_TEMPLATE)
+        definition = {"name": name}
     options = VolumeOptions(no_copy=settings.get("nocopy"), subpath=settings.get("subpath"))
     if not definition.get("external"):
         options.labels.update(_escaped(settings.get("labels", {}) | project.labels_of(definition)))

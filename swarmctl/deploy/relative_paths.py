@@ -17,10 +17,10 @@ from typing import Final, NamedTuple
 from swarm.api.docker.swarmkit.specs_pb2 import SecretSpec
 from swarm.docker.convert import Json
 from swarm.docker.file_archive import Entry
+from swarm.docker.replica_volumes import normal_target
 from swarmctl.deploy.carried_files import archive_spec, carried_targets, carry
 from swarmctl.deploy.host_ties import host_path, host_paths
 from swarmctl.deploy.model import ClusterState, Project, Report, Stack
-from swarmctl.deploy.mounts import normal_target
 from swarmctl.deploy.server_directory import (
     base_of,
     compose_directory,

@@ -23,8 +23,7 @@ from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.images import await_push
 from swarmctl.cli.services.registry import registry_auth
 from swarmctl.deploy import pull_policy
-from swarmctl.deploy.data import local_data
-from swarmctl.deploy.image_volumes import can_gain_volumes, choose_volumes, is_disposable
+from swarmctl.deploy.image_volumes import choose_volumes, is_disposable, needs_listed_volumes
 from swarmctl.deploy.model import (
     IMAGE_LABEL,
     ClusterState,
@@ -32,9 +31,8 @@ from swarmctl.deploy.model import (
     Stack,
     StackService,
 )
-from swarmctl.deploy.placement import is_available
 from swarmctl.deploy.rebuilds import is_rebuild
-from swarmctl.deploy.specs import labels_of, may_run_on
+from swarmctl.deploy.specs import labels_of
 from swarmctl.images import Push, reference_of
 
 
@@ -417,29 +415,14 @@ class Images:
             tagging.result()
 
     def _volumes_of(self, service: StackService, compose: Compose) -> set[str]:
-        name = self.project.image_of(service.key)
-        pinned = self._pinned.get(service.key, PinnedImage(name))
-        reference = pinned.reference
-        can_gain = can_gain_volumes(service, reference, self.cluster)
-        image = self._inspect_local(service.key)
-        if image is None and can_gain and not self.dry_run:
-            # The engine tells an image's volumes only once it has the image.
-            node = self.cluster.nodes[self.cluster.node_id]
-            if pinned.is_in_registry and is_available(node) and may_run_on(service.spec, node):
-                self._pull(compose, service.key)
+        pinned = self._pinned.get(service.key, PinnedImage(self.project.image_of(service.key)))
+        image = None
+        if needs_listed_volumes(service, pinned.reference, self.cluster):
+            image = self._inspect_local(service.key)
+            if image is None and pinned.is_in_registry and not self.dry_run:
+                self._pull(compose, service.key)  # Only then does the engine tell its volumes.
                 image = self._inspect_local(service.key)
-            if image is None and not local_data(service.spec):
-                print_warning(
-                    f"service {service.key}: this node lacks its image, and cannot tell whether"
-                    " that has volumes: list any under volumes to keep their data"
-                )
-        volumes = choose_volumes(service, image, self.cluster, can_gain=can_gain)
-        for target in sorted(volumes.lost):
-            print_warning(
-                f"service {service.key}: its image has a volume at {target}, which is empty in"
-                " each new task: list it under volumes to keep its data"
-            )
-        return volumes.kept
+        return choose_volumes(service, image, self.cluster)
 
 
 def _name_in_engine(image: str) -> str:
