@@ -10,7 +10,7 @@ secrets and configs are mounts, so they are not part of that image.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from agent.engines.adapter import Adapter
@@ -26,15 +26,16 @@ REPOSITORY: Final = "localhost/overswarm-kept-files"
 _LABEL: Final = "overswarm.kept-files"
 """Marks the images even when they have lost their names. Their containers have it empty."""
 
+_SIZE_LABEL: Final = "overswarm.kept-files.first-size"
+"""The size of the first image since the last merge of layers, in bytes. That one has it empty."""
+
 MAX_LAYERS: Final = 64
 """Number of layers at which an image's successor gets a single one. Docker allows 125."""
 
 SPARE_BYTES: Final = 64 << 20
-"""Size up to which the layers of earlier starts are never worth merging."""
+"""Growth up to which an image's layers are never worth merging."""
 
 LOST: Final = "the earlier container is not on this node, so its files were not kept"
-
-_COMMENT: Final = "files kept by Overswarm"
 
 _SETTINGS: Final = ("Healthcheck", "Shell", "StopSignal", "User", "WorkingDir")
 """Settings that a container may take from its image, besides its command and the collections."""
@@ -78,14 +79,15 @@ class KeptFiles:
         await remove_image(engine, self._task_id)  # An interrupted attempt may have left one.
         container = await engine.api.call("GET", f"/containers/{earlier['Id']}/json")
         image = await engine.api.call("GET", f"/images/{container['Image']}/json")
-        history = await engine.api.call("GET", f"/images/{container['Image']}/history")
-        merges = must_merge(len(image["RootFS"].get("Layers") or ()), history or ())
-        query = {"repo": REPOSITORY, "tag": self._task_id, "changes": f"LABEL {_LABEL}=true"}
+        merges = must_merge(image)
+        size = "" if merges else _first_size(image) or ""
+        labels = f'LABEL {_LABEL}=true {_SIZE_LABEL}="{size}"'
+        query = {"repo": REPOSITORY, "tag": self._task_id, "changes": labels}
         if merges and not engine.version.podman:
             await _import(engine, container["Id"], query)
             request.update(inherited(container["Config"], request))
         else:
-            query |= {"container": container["Id"], "comment": _COMMENT}
+            query["container"] = container["Id"]
             if merges:
                 query["squash"] = "true"
             config = blanks(request)
@@ -94,15 +96,20 @@ class KeptFiles:
         request["Labels"][_LABEL] = ""
 
 
-def must_merge(layers: int, history: Sequence[Mapping[str, Any]]) -> bool:
+def must_merge(image: Mapping[str, Any]) -> bool:
     """Return whether an image has too many layers, or may consist mostly of outdated files.
 
     Each start adds a layer with a whole copy of every file that has changed.
     """
-    kept = sorted(entry["Size"] for entry in history if entry.get("Comment") == _COMMENT)
-    repeated = sum(kept[:-1])
-    rest = sum(entry["Size"] for entry in history) - repeated
-    return layers >= MAX_LAYERS or repeated > max(rest, SPARE_BYTES)
+    first_size = _first_size(image)
+    has_grown = first_size and image["Size"] > 2 * first_size + SPARE_BYTES
+    return bool(has_grown) or len(image["RootFS"].get("Layers") or ()) >= MAX_LAYERS
+
+
+def _first_size(image: Mapping[str, Any]) -> int:
+    """Return the size from which an image has grown, or 0 if it has no kept files."""
+    labels = (image.get("Config") or {}).get("Labels") or {}
+    return int(labels.get(_SIZE_LABEL) or image["Size"]) if labels.get(_LABEL) else 0
 
 
 def blanks(request: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,12 +11,11 @@ from typing import Final
 
 from manager.cluster.features import lacks
 from manager.cluster.tasks import has_run, healthy_since, is_live, is_on_down_node, status_time
-from manager.scheduler.restarts import STABLE_RUN
 from manager.store import View
 from swarm.features import Feature
 from swarm.model import Node, NodeAvailability, Service, SlotState, Task, TaskState
 from swarm.scheduler.constraints import satisfies
-from swarm.specs import container_of
+from swarm.specs import DEFAULT_MONITOR, container_of
 
 _KILLED: Final = 128
 """Exit codes above this one stand for signals."""
@@ -44,7 +43,7 @@ def _has_failed_to_start(task: Task) -> bool:
         return True
     container = task.status.container
     was_killed = container is not None and container.exit_code > _KILLED
-    return not was_killed and status_time(task) - healthy_at < STABLE_RUN
+    return not was_killed and status_time(task) - healthy_at < DEFAULT_MONITOR
 
 
 def node_with_files(view: View, service: Service, state: SlotState) -> Node | None:
