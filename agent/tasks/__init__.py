@@ -28,6 +28,7 @@ Start with ``lifecycle``. Its steps are in ``starting``, ``resuming``, ``serving
 - ``restart``: keeps a task alive across ``docker restart``.
 - ``image_spec``: builds the engine's container configuration.
 - ``wiring``, ``podman_wiring``: connect the container to its networks.
+- ``kept_files``: passes a container's files on after a stop or in a restart.
 - ``secrets``: writes secrets and configs to files.
 - ``spec``, ``endpoints``, ``names``: a task's command, ports, load balancing options and names.
 - ``logs``, ``engine_logs``: provide the output for ``service logs``.

@@ -19,6 +19,7 @@ Start with ``scheduler``, then read ``planner``.
 - ``handover``, ``deadlock``: decide when a task stops for its replacement.
 - ``absent_nodes``, ``returns``: the waits for nodes that are away or have just come back.
 - ``lifecycle``: stops, starts and restarts a service on request.
+- ``kept_files``: decides which container's files a task gets in a start or restart.
 - ``rebalance``: selects slots to move to less busy nodes.
 - ``relocation``: judges the moves of sticky and pinned replicas that an operator asks for.
 - ``storage_users``: finds the replicas that write to a node's volumes and host paths.

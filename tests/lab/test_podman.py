@@ -363,6 +363,24 @@ def test_a_task_that_cannot_move_serves_through_a_long_outage(run: Podman, api: 
     assert run.cluster.eventually_fetches("m1", "blue", "http://db:8080/") == "hello from podman\n"
 
 
+@pytest.mark.release
+@pytest.mark.usefixtures("api")
+def test_a_restart_keeps_a_tasks_files(run: Podman) -> None:
+    def inside(script: str) -> str:
+        return run("exec", run("ps", "-q", "--filter", "name=^db"), "sh", "-c", script)
+
+    image = "sha256:" + run("image", "inspect", "--format", "{{.Id}}", IMAGE)
+    run.cluster.swarm(
+        "m1", "service", "create", "-d", "--name", "db", "--stop-signal", "KILL",
+        "--label", "com.docker.stack.namespace=kept", "--update-monitor", "100ms",
+        "--image", image, "--", "httpd", "-f",
+    )  # fmt: skip
+    eventually(lambda: run("ps", "-q", "--filter", "name=^db"), bool)
+    inside("echo kept >/own; rm /www/*")
+    run.cluster.swarm("m1", "compose", "-p", "kept", "restart")
+    assert inside("cat /own; ls /www") == "kept"
+
+
 @pytest.mark.usefixtures("api")
 @pytest.mark.parametrize("name", ["closed", "podman"])
 def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None:

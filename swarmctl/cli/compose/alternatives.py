@@ -45,7 +45,7 @@ _FLAGS: Final = {
         "--attach --attach-dependencies --no-attach --no-log-prefix --timestamps --menu": (
             "it does not attach, so use 'swarm compose logs -f' afterwards"
         ),
-        "--always-recreate-deps --force-recreate": "use 'swarm compose restart' afterwards",
+        "--always-recreate-deps --force-recreate": "use 'swarm service update --force' afterwards",
         "--no-color --quiet-build --quiet-pull": "set COMPOSE_PROGRESS to plain or quiet",
         "--no-deps": "omit it; services that have not changed keep running",
         "--no-recreate": "use 'swarm compose start', which changes no spec",

@@ -23,7 +23,7 @@ def stop(
 ) -> None:
     """Stop services, each before those that it depends on.
 
-    A stopped service keeps its replicas, its data's node, its addresses and its ports, and stays
+    A stopped service keeps its replicas with their files, its addresses and its ports, and stays
     stopped until 'start' or 'up'. The exit status is 0 only if all its tasks have ended.
     """
     from swarmctl.cli.compose.deployed import locked_project, not_deployed
@@ -82,8 +82,8 @@ def restart(
 ) -> None:
     """Replace the tasks of services by their update settings, in the order of dependencies.
 
-    It starts a stopped service, and runs no finished job again. Changes to the Compose file need
-    'up'. The exit status is 0 only if the new tasks run.
+    Replicas keep their files. It starts a stopped service, and runs no finished job again. Changes
+    to the Compose file need 'up'. The exit status is 0 only if the new tasks run.
     """
     from swarmctl.cli.compose.deployed import locked_project, not_deployed
     from swarmctl.cli.compose.running import start_services
