@@ -15,9 +15,13 @@ from agent.engines.host import EnginePhase, HostEngine
 from agent.linux import sockets
 from agent.networks import Attachment
 from agent.ports.hostports import HostPort
-from swarm.contract import GOSSIP_PORT, PROJECT_LABEL, TASK_LABEL
+from swarm.contract import GOSSIP_PORT, PROJECT_LABEL, STACK_LABEL, TASK_LABEL
 from swarm.docker.compose_labels import SERVICE_LABEL, compose_project, is_one_off
 from swarm.reports.facts import ListenerFacts, VolumeFacts
+from swarm.util.disk import on_disk
+
+DISK_SECONDS: Final = 2.0
+"""How long an answer waits for the disk that has the volumes."""
 
 MAX_WRITERS: Final = 10
 """Maximum number of containers that an answer names for one volume."""
@@ -35,7 +39,11 @@ async def find_volumes(engine: HostEngine, names: Collection[str]) -> tuple[Volu
         for mount in container.get("Mounts") or ():
             if mount.get("RW") and mount.get("Name") in writers:
                 writers[mount["Name"]].append(container["Names"][0].removeprefix("/"))
-    by_name = {volume["Name"]: volume for volume in volumes}
+    wanted = set(names)
+    by_name = {volume["Name"]: volume for volume in volumes if volume["Name"] in wanted}
+    plain = (it for it in by_name.values() if it.get("Driver") == "local" and not it.get("Options"))
+    directories = [volume["Mountpoint"] for volume in plain]
+    empty = await _empty_directories(directories) if directories else ()
     return tuple(
         VolumeFacts(
             name=name,
@@ -43,9 +51,20 @@ async def find_volumes(engine: HostEngine, names: Collection[str]) -> tuple[Volu
             writers=tuple(writers[name][:MAX_WRITERS]),
             driver=by_name[name].get("Driver", ""),
             options=by_name[name].get("Options") or {},
+            is_empty=by_name[name].get("Mountpoint") in empty,
+            stack=(by_name[name].get("Labels") or {}).get(STACK_LABEL, ""),
         )
-        for name in sorted(by_name.keys() & set(names))
+        for name in sorted(by_name)
     )
+
+
+async def _empty_directories(paths: Iterable[str]) -> tuple[str, ...]:
+    """Return the directories that are empty. On a stalled disk, none is known to be."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(DISK_SECONDS):
+            _, empty = await on_disk(find_paths, paths)
+            return empty
+    return ()
 
 
 async def find_compose_services(engine: HostEngine, project: str) -> tuple[str, ...]:

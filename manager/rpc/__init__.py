@@ -12,6 +12,7 @@ Start reading in ``server``.
 - ``direct_reads`` answers the list requests of the local API process without gRPC;
 - ``scheduler_requests`` commits the requests of ``scheduler`` at most once;
 - ``one_off`` creates and removes the jobs that ``exec`` needs for ``swarm service run``;
+- ``volume_options`` asks the nodes whether a spec's volume options would be ignored;
 - ``passwords`` hides registry passwords from schedulers, ``quota`` rate-limits workers, and
   ``audit`` logs changes;
 - ``requests`` and ``filters`` are shared by the handlers.

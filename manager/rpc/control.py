@@ -44,6 +44,7 @@ from manager.rpc.requests import (
 )
 from manager.rpc.secrets import FileCalls
 from manager.rpc.service_requests import apply_create, apply_update, read_service_spec
+from manager.rpc.volume_options import VolumeOptions
 from manager.store import TableId, TooLargeError, Transaction, View
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2 as pb
@@ -97,6 +98,7 @@ class Control(FileCalls):
         quorum: Callable[[int], int],
         apply_autolock: Callable[[], Awaitable[None]],
         evacuate: Callable[[str], Awaitable[None]],
+        volume_options: VolumeOptions,
     ) -> None:
         super().__init__(client)
         self._client = client
@@ -104,6 +106,7 @@ class Control(FileCalls):
         self._quorum = quorum
         self._apply_autolock = apply_autolock
         self._evacuate = evacuate
+        self._volume_options = volume_options
         self._encoder = Encoder(client.store)
         self._lists = Pacer()
         """Makes concurrent task lists take turns, one part per event loop iteration."""
@@ -188,6 +191,7 @@ class Control(FileCalls):
         self, request: pb.CreateServiceRequest, caller: Caller
     ) -> pb.CreateServiceResponse:
         spec = read_service_spec(required_field(request, "spec"))
+        await self._volume_options.check(spec, None)
         service_id = caller.new_id()
         view = await self._client.write(caller, lambda tx: apply_create(tx, spec, service_id))
         service = view.services.get(service_id) or Service(id=service_id, spec=spec)
@@ -203,6 +207,9 @@ class Control(FileCalls):
             if request.rollback == _PREVIOUS
             else read_service_spec(required_field(request, "spec"))
         )
+        current = self._client.store.view.services.get(service_id)
+        if current is not None and (wanted := spec or current.previous_spec):
+            await self._volume_options.check(wanted, current)
 
         def build(tx: Transaction) -> None:
             service = tx.services.require(service_id)

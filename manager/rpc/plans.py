@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
@@ -13,8 +14,10 @@ from manager.cluster.services import remove_service
 from manager.rpc.access import Caller
 from manager.rpc.requests import MAX_ID, StoreClient, retry_during_removal
 from manager.rpc.service_requests import apply_create, apply_update, read_service_spec
+from manager.rpc.volume_options import VolumeOptions
 from manager.store import Transaction
 from swarm.api import codec
+from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import plans_pb2 as pb
 from swarm.errors import ExhaustedError, InvalidArgumentError, InvariantError, SwarmError
 from swarm.identity.ids import new_id
@@ -27,15 +30,29 @@ MAX_CHANGES: Final = 256
 class Plans:
     """Validates the plans of deployments (``overswarm.v1.Plans``)."""
 
-    def __init__(self, client: StoreClient) -> None:
+    def __init__(self, client: StoreClient, volume_options: VolumeOptions) -> None:
         self._client = client
+        self._volume_options = volume_options
 
     async def CheckPlan(self, request: pb.CheckPlanRequest, caller: Caller) -> pb.CheckPlanResponse:
         if len(request.changes) > MAX_CHANGES:
             raise ExhaustedError(f"it has more than {MAX_CHANGES} changes")
         build = partial(_try_all, changes=request.changes)
         refusals = await retry_during_removal(lambda: self._client.store.transact(build))
+        if not refusals:
+            specs = (change.service for change in request.changes if change.HasField("service"))
+            refusals = list(filter(None, await asyncio.gather(*map(self._check_volumes, specs))))
         return pb.CheckPlanResponse(refusals=refusals)
+
+    async def _check_volumes(self, message: specs_pb2.ServiceSpec) -> str:
+        """Return why a valid spec's volume settings are refused, or an empty string."""
+        name = message.annotations.name
+        current = self._client.store.view.services.find(name)
+        try:
+            await self._volume_options.check(read_service_spec(message), current)
+        except SwarmError as error:
+            return f"service {name}: {error}"
+        return ""
 
 
 def _try_all(tx: Transaction, changes: Sequence[pb.PlannedChange]) -> list[str]:

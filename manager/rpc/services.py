@@ -38,6 +38,7 @@ from manager.rpc.scheduler import Scheduler
 from manager.rpc.server import RpcService
 from manager.rpc.service_names import ServiceNames
 from manager.rpc.slots import Slots
+from manager.rpc.volume_options import VolumeOptions
 from swarm.api.docker.swarmkit import (
     ca_pb2,
     control_pb2,
@@ -97,11 +98,12 @@ def manager_services(
     logs = LogBroker(client)
     log_changes = asyncio.Lock()
     confirmations = NetworkConfirmations()
+    volumes = VolumeOptions(client, diagnostics)
     handlers: tuple[tuple[Any, str, object | None], ...] = (
         (
             control_pb2,
             "Control",
-            Control(client, managers, replication.quorum, apply_autolock, evacuate),
+            Control(client, managers, replication.quorum, apply_autolock, evacuate, volumes),
         ),
         (resource_pb2, "ResourceAllocator", ResourceAllocator(client)),
         (dispatcher_pb2, "Dispatcher", DispatcherService(dispatcher)),
@@ -126,7 +128,7 @@ def manager_services(
         (networks_pb2, "Networks", Networks(client, confirmations)),
         (networks_pb2, "AttachableNetworks", AttachableNetworks(client, confirmations)),
         (networks_pb2, "ServiceNames", ServiceNames(client)),
-        (plans_pb2, "Plans", Plans(client)),
+        (plans_pb2, "Plans", Plans(client, volumes)),
         (policy_pb2, "Policies", Policies(client)),
         (backup_pb2, "Backups", Backups(client)),
         (diagnostics_pb2, "Diagnostics", diagnostics),

@@ -405,6 +405,8 @@ class VolumeFacts:
     writers: tuple[str, ...] = ()
     driver: str = ""
     options: Mapping[str, str] = field(default_factory=dict, repr=False)
+    is_empty: bool = False
+    stack: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

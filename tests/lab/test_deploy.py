@@ -95,7 +95,7 @@ services:
 networks: {back.end: {name: back.end}}
 volumes:
   state: {}
-  run: {driver_opts: {type: tmpfs, device: tmpfs, o: "size=${RELEASE}m"}}
+  run: {driver_opts: {type: tmpfs, device: tmpfs, o: "size=${SIZE:-1}m"}}
 """
 CIRCLE = """
 x-busybox: &busybox
@@ -276,9 +276,10 @@ def test_a_project_keeps_what_it_assumes_of_one_host(hosts, tmp_path):
     for release in (1, 2):
         said = run(hosts, tmp_path, f"RELEASE={release} swarm deploy")
         assert "cannot validate" not in said
-        assert ("assume_run: it exists on w1 with another driver" in said) is (release == 2)
         eventually(lambda: run(hosts, tmp_path, command), f"{release} {release}")
     assert "keep service assume_web" in said
+    refusal = run(hosts, tmp_path, "RELEASE=2 SIZE=2 swarm deploy", status=1)
+    assert "assume_run exists on w1 with another driver or other options" in refusal
     run(hosts, tmp_path, "swarm stack rm assume")
 
 

@@ -115,28 +115,15 @@ def test_the_plan_says_why_a_deployed_service_moves(cluster, deployed):
     assert "runs only on m1: another program finds site by VIRTUAL_HOST" in shown(stack, running)
 
 
-@pytest.mark.parametrize("facts", [{"driver": "local", "options": NFS}, {}, None])
-@pytest.mark.parametrize(
-    "new", [{"driver_opts": NFS | {"device": ":/new"}}, {"driver": "other"}, {}]
-)
-def test_the_driver_of_an_existing_volume_does_not_change(cluster, deployed, facts, new):
-    old = {"driver_opts": NFS}
-    running = deployed(deploy(cluster, data=old, db=mounting("data")), "m2")
-    if facts is not None:
-        running = with_volume(running, "m2", **facts)
-    assert deploy(running, data=old, db=mounting("data")).report.warnings == []
-    stack = deploy(running, data=new, db=mounting("data"))
-    assert actions(stack, running) == {"keep"}
-    assert "volume shop_data: it exists on m2 with another driver" in shown(stack, running)
-
-    removed = replace(running, inventories={"m2": InventoryFacts()})
-    assert actions(deploy(removed, data=new, db=mounting("data")), removed) == {"restart"}
-
-
-def test_a_volume_that_has_outlived_its_service_is_compared_too(cluster):
-    cluster = with_volume(cluster, "m2", driver="local")
-    stack = deploy(cluster, data={"driver_opts": NFS}, db=mounting("data"))
-    assert "it exists on m2 with another driver" in shown(stack, cluster)
+def test_options_that_the_file_has_dropped_since_down_are_refused(cluster):
+    by_hand = with_volume(cluster, "m2", driver="local", options=NFS)
+    deploy(by_hand, db=mounting("data"))
+    deploy(with_volume(cluster, "m2", driver="local", stack="shop"), db=mounting("data"))
+    own = with_volume(cluster, "m2", driver="local", options=NFS, stack="shop")
+    deploy(own, data={"driver_opts": NFS}, db=mounting("data"))
+    deploy(own, data={"external": True}, db=mounting("data"))
+    with pytest.raises(AssertionError, match="it exists on m2 with a driver or options"):
+        deploy(own, db=mounting("data"))
 
 
 def test_the_labels_of_an_existing_volume_restart_nothing(cluster, deployed):
