@@ -15,13 +15,15 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``rebuilds``: whether a built image is the deployed one in all but its digest.
 - ``image_volumes``: lists the volumes that only an image declares, for Docker's nodes.
 - ``data``, ``host_ties``: find a service's data, and what else it needs from one host.
+- ``volume_copies``: chooses among a volume's copies, or refuses to guess.
 - ``placement``: keeps services on those nodes.
 - ``pins``: the constraints that do so.
 - ``ties``, ``colocation``: keep services together that share memory, paths or Docker's socket.
 - ``existing_volumes``: handles changed settings of volumes.
 - ``seeding``: lets shared volumes get their images' files before a task writes to them.
 - ``restarts``: handles services that may be meant to exit.
-- ``conflicts``, ``name_conflicts``, ``port_conflicts``: check the stack against what exists.
+- ``conflicts``, ``name_conflicts``, ``port_conflicts``, ``external_volumes``: check the stack
+  against what exists.
 - ``changes``, ``plan``: compare the stack with the running services.
 - ``releases``: what a deployment records. ``rollback`` turns that into a stack again, and
   ``rollback_data`` keeps it with the present data and secrets.

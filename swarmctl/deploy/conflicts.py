@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import islice
 
-from swarm.api.docker.swarmkit.specs_pb2 import Mount, NetworkSpec, ServiceSpec
+from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.contract import PROJECT_LABEL, STICKY_LABEL
 from swarm.settings import addressing, compose, devices
 from swarm.settings.label_values import boolean_of
@@ -14,6 +14,7 @@ from swarm.settings.shared_mounts import is_shared
 from swarm.storage import sharing_advice, storage_of
 from swarm.util.ip import IPAddress
 from swarmctl.deploy.data import local_data
+from swarmctl.deploy.external_volumes import check_external_volumes
 from swarmctl.deploy.files import KINDS
 from swarmctl.deploy.model import ClusterState, FileName, Project, Report, Stack, StackService
 from swarmctl.deploy.name_conflicts import check_names
@@ -41,7 +42,7 @@ def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> No
         _check_devices(service, cluster, report)
         if service.name in cluster.services:
             _check_replacement(service.spec, cluster.services[service.name].spec, report)
-        _check_external_volumes(project, service, cluster, report)
+        check_external_volumes(project, service, cluster, report)
 
 
 def check_restored(stack: Stack, cluster: ClusterState) -> None:
@@ -192,55 +193,6 @@ def _check_external(project: Project, cluster: ClusterState, report: Report) -> 
             if FileName(kind, name) not in cluster.files:
                 advice = f"run 'swarm {kind} create {name} FILE'"
                 report.refuse(f"the swarm lacks the external {kind} {name}: {advice}")
-
-
-def _check_external_volumes(
-    project: Project, service: StackService, cluster: ClusterState, report: Report
-) -> None:
-    """Report a missing external volume, in whose place a node would create an empty one."""
-    deployed = cluster.services.get(service.name)
-    in_use = set() if deployed is None else {mount.source for mount in mounts_of(deployed.spec)}
-    is_new = deployed is None and service.name not in cluster.homes
-    mounts = {mount.source: mount for mount in mounts_of(service.spec)}
-    for name in sorted(mounts.keys() & set(_external(project, "volume"))):
-        if cluster.holders(name):
-            continue
-        doubt = _why_it_may_exist(mounts[name], service, cluster)
-        if not doubt and name in in_use:  # This deployment does not make it any worse.
-            report.warn(f"no node has the external volume {name}, so an empty one is created")
-        elif not doubt:
-            report.refuse(f"no node has the external volume {name}: create it, or correct its name")
-        elif is_new and not _has_own_constraints(project, service):
-            report.refuse(
-                f"no node is known to have the external volume {name}: create it, or add a"
-                " constraint for the node that has it"
-            )
-        elif "{{" not in name:
-            report.warn(
-                f"the external volume {name} was not found, but {doubt}: if it does not exist, an"
-                " empty one is created"
-            )
-
-
-def _why_it_may_exist(mount: Mount, service: StackService, cluster: ClusterState) -> str:
-    """Return why a volume that no node has listed may exist all the same, or an empty string."""
-    if "{{" in mount.source:
-        return "its name depends on the task"
-    if unknown := cluster.without_volume_list():
-        return f"{cluster.hostnames(unknown)} could not be asked"
-    if not cluster.allowed_nodes(service.spec):
-        return "the service's node may yet join"
-    drivers = {mount.volume_options.driver_config.name}
-    for node in cluster.nodes.values():
-        if node.description and node.description.engine:
-            plugins = node.description.engine.plugins
-            drivers.update(plugin.name for plugin in plugins if plugin.type == "Volume")
-    return "a volume plugin may have it" if drivers - {"", "local"} else ""
-
-
-def _has_own_constraints(project: Project, service: StackService) -> bool:
-    deploy = project.services[service.key].get("deploy", {})
-    return bool(deploy.get("placement", {}).get("constraints"))
 
 
 def _check_policy(stack: Stack, cluster: ClusterState) -> None:

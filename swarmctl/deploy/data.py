@@ -1,14 +1,13 @@
 """Finds the nodes that have a service's data.
 
 As under Compose, data belongs to the name of a volume, whichever service mounts it. The nodes say
-which volumes they have. The services' homes and tasks decide between several copies, and stand in
-for a node that cannot be asked.
+which volumes they have. The services' homes and tasks decide between several copies.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
@@ -16,9 +15,9 @@ from swarm.contract import STICKY_LABEL
 from swarm.docker.replica_volumes import ADOPTED_LABEL
 from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_local_data
-from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.model import ClusterState, Stack, StackService
-from swarmctl.deploy.specs import is_global, is_job, labels_of, may_run_on, mounts_of
+from swarmctl.deploy.specs import is_global, is_job, labels_of, mounts_of
+from swarmctl.deploy.volume_copies import choose_copy, refuse_for_silence, silent_nodes
 
 
 def local_data(spec: ServiceSpec) -> dict[str, str]:
@@ -57,7 +56,7 @@ def named_volumes(*specs: ServiceSpec) -> set[str]:
 def locate_data(
     stack: Stack, cluster: ClusterState, group: Sequence[StackService], *, is_spread: bool
 ) -> set[str]:
-    """Return the nodes that have data of services that share volumes, and warn of any doubt.
+    """Return the nodes that have data of services that share volumes. A doubt is an error.
 
     ``is_spread`` says that each of a service's nodes is meant to have a copy of its volumes.
     """
@@ -70,6 +69,8 @@ def locate_data(
         deployed = cluster.services.get(service.name)
         if deployed is not None and _sources(deployed.spec) != _sources(service.spec):
             nodes |= own  # A rollback needs its earlier data.
+    silent = silent_nodes(stack.name, cluster)
+    mounted = named_volumes(*(item.spec for item in cluster.stack_services(stack.name).values()))
     unclaimed = []
     for source in sorted(set().union(*(_sources(service.spec) for service in group))):
         in_use = _in_use_on(stack, cluster, source)
@@ -79,14 +80,17 @@ def locate_data(
         holders = cluster.holders(source)
         lacking = set() if is_spread else cluster.surveyed() - holders
         claimed = (in_use or homes) - lacking
-        if claimed and not in_use:
-            _warn_of_copies(stack, cluster, source, used=claimed)
+        if not in_use:
+            claimed &= cluster.nodes.keys()  # Removing a node gives up the data on it.
+        is_known = source in mounted or in_use or (claimed and claimed.isdisjoint(silent))
+        if silent and not is_known:
+            refuse_for_silence(stack.report.about(f"volume {source}"), cluster, silent)
         if claimed or (in_use and not holders):
             nodes |= claimed or in_use
         else:
             unclaimed.append(source)
     for volume in unclaimed:
-        nodes |= _choose_copy(stack, cluster, group, volume, nodes, is_spread=is_spread)
+        nodes |= choose_copy(stack, cluster, group, volume, nodes, is_spread=is_spread)
     return nodes
 
 
@@ -108,58 +112,3 @@ def _ran_on(cluster: ClusterState, name: str) -> set[str]:
     if not has_run:
         return set()
     return {max(has_run, key=lambda task: task.meta.created_at.ToNanoseconds()).node_id}
-
-
-def _choose_copy(
-    stack: Stack,
-    cluster: ClusterState,
-    group: Sequence[StackService],
-    volume: str,
-    preferred: Collection[str],
-    *,
-    is_spread: bool,
-) -> set[str]:
-    """Return the node whose copy of a volume a group gets, or nothing if it gets a new one."""
-    report = stack.report.about(f"volume {volume}")
-    holders = cluster.holders(volume)
-    allowed = set()
-    for node in cluster.nodes.values():
-        if all(may_run_on(service.spec, node) for service in group):
-            allowed.add(node.id)
-    if not holders:
-        if unknown := allowed & cluster.without_volume_list():
-            report.warn(
-                f"a new, empty one is created, but {cluster.hostnames(unknown)} could not be asked"
-                " for an existing one: if your data is there, add a constraint for that node"
-            )
-        return set()
-    is_imported = (
-        volume in cluster.volumes and cluster.volumes[volume].get(STACK_LABEL) != stack.name
-    )
-    if is_spread and not is_imported:
-        report.warn(
-            f"it exists on {cluster.hostnames(holders)}, but replicas may start on other nodes with"
-            " a new, empty one: add constraints to prevent that"
-        )
-        return set()
-    if not holders & allowed:
-        report.warn(
-            f"it exists on {cluster.hostnames(holders)}, which the constraints exclude, so a new,"
-            " empty one is created"
-        )
-        return set()
-
-    def rank(node_id: str) -> tuple[bool, bool, str]:
-        return node_id not in preferred, node_id != cluster.node_id, cluster.hostname(node_id)
-
-    chosen = {min(holders & allowed, key=rank)}
-    _warn_of_copies(stack, cluster, volume, used=chosen)
-    return chosen
-
-
-def _warn_of_copies(stack: Stack, cluster: ClusterState, volume: str, used: set[str]) -> None:
-    if others := cluster.holders(volume) - used:
-        stack.report.warn(
-            f"volume {volume}: the one on {cluster.hostnames(used)} is used, and not the one on"
-            f" {cluster.hostnames(others)}: to change that, remove the wrong one before deploying"
-        )

@@ -92,6 +92,9 @@ def release_empty_slots(cluster: ClusterState, service: StackService) -> None:
     if not is_on(labels_of(spec), STICKY_LABEL) or is_global(spec):
         return
     deployed = cluster.services.get(service.name)
+    for slot, node_id in cluster.home_slots.get(service.name, {}).items():
+        if deployed is None and node_id not in {*cluster.nodes, *service.data_nodes}:
+            service.released_slots[slot] = ""  # Its home has been removed from the swarm.
     if deployed is None or is_on(labels_of(deployed.spec), STICKY_LABEL):
         return
     allowed = cluster.allowed_nodes(spec)

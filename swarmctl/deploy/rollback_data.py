@@ -16,7 +16,13 @@ from swarmctl.deploy.files import latest_version, used_files
 from swarmctl.deploy.model import ClusterState, FileName, Report, StackService
 from swarmctl.deploy.pins import move_pin, pin, pinned_node, remove_first_pin
 from swarmctl.deploy.releases import unproven_services
-from swarmctl.deploy.specs import copy_of, is_global, labels_of, mode_of
+from swarmctl.deploy.specs import copy_of, is_global, labels_of, stack_of
+from swarmctl.deploy.volume_copies import (
+    copies_with_data,
+    docker_nodes,
+    refuse_for_silence,
+    silent_nodes,
+)
 from swarmctl.text import listed
 
 
@@ -35,7 +41,7 @@ def keep_with_data(service: StackService, cluster: ClusterState, report: Report)
         if present and not (nodes or is_global(spec) or may_leave_data(deployed.spec)):
             nodes = cluster.running_on(service.name) & cluster.nodes.keys()
         for source in sorted(present.keys() - local_data(spec).keys()):
-            report.warn(f"it no longer writes to {source}, which stays with its data")
+            service.notes.append(f"no longer writes to {source}, which keeps its data")
     if nodes - cluster.allowed_nodes(spec):
         _take_constraints(spec, deployed.spec if deployed else ServiceSpec())
         service.not_restored.append(f"stays with its data on {cluster.hostnames(nodes)}")
@@ -44,7 +50,7 @@ def keep_with_data(service: StackService, cluster: ClusterState, report: Report)
             f"it was pinned to node {node_id}, which has left the swarm: deploy that version from"
             " its source"
         )
-    elif service.name not in cluster.homes:
+    else:
         _return_to_volumes(service, cluster, report)
 
 
@@ -57,22 +63,38 @@ def _take_constraints(spec: ServiceSpec, other: ServiceSpec) -> None:
 
 
 def _return_to_volumes(service: StackService, cluster: ClusterState, report: Report) -> None:
-    """Start a service without a home on the node that has the volumes that it gets back."""
+    """Start a service on the node that has the volumes that it gets back, or refuse it."""
     spec = service.spec
     deployed = cluster.services.get(service.name)
     volumes = named_volumes(spec) - (named_volumes(deployed.spec) if deployed else set())
-    if not volumes or pinned_node(spec) or mode_of(spec) != "replicated":
+    if not volumes or not spec.replicated.replicas:
         return
-    holders = set().union(*map(cluster.holders, volumes))
-    if not holders and not cluster.without_volume_list():
-        report.warn(f"it starts with empty data, because no node has {listed(volumes)}")
-    elif len(holders) == 1 and holders <= cluster.allowed_nodes(spec):
+    allowed = cluster.allowed_nodes(spec)
+    bound = {pinned_node(spec)} - {""} or cluster.homes.get(service.name, set())
+    if bound & docker_nodes(cluster):
+        return
+    is_at_home = bound and all(bound <= cluster.holders(volume) for volume in volumes)
+    silent = silent_nodes(stack_of(spec) or "", cluster)
+    copies = {it: copies_with_data(cluster, it) or cluster.holders(it) for it in sorted(volumes)}
+    holders = set().union(*copies.values())
+    advice = "or deploy that version from its source"
+    if silent and not is_at_home:
+        refuse_for_silence(report, cluster, silent)
+    elif missing := [volume for volume, nodes in copies.items() if not nodes]:
+        report.refuse(f"no node has its data in {listed(missing)}: restore it, {advice}")
+    elif bound:
+        if elsewhere := [volume for volume, nodes in copies.items() if nodes.isdisjoint(bound)]:
+            report.refuse(
+                f"it runs on {cluster.hostnames(bound)}, which lacks its data in"
+                f" {listed(elsewhere)}: copy that there, {advice}"
+            )
+    elif len(holders) == 1 and holders <= allowed:
         pin(spec, min(holders), is_temporary=is_on(labels_of(spec), STICKY_LABEL))
         service.notes.append(f"returns to its data on {cluster.hostnames(holders)}")
-    elif not holders >= cluster.allowed_nodes(spec):
+    elif not holders >= allowed:
         report.refuse(
-            f"it is not clear which node has its data in {listed(volumes)}: bring all nodes back,"
-            " or deploy that version from its source"
+            f"it is not clear which node has its data in {listed(volumes)}: remove the wrong"
+            f" copies, {advice}"
         )
 
 

@@ -12,11 +12,10 @@ from swarm.model import (
     NodeSpec,
     NodeState,
     NodeStatus,
-    PluginDescription,
 )
 from swarm.reports.facts import InventoryFacts, ListenerFacts, VolumeFacts
 from swarm.settings.compose import FIRST_NODE
-from swarmctl.deploy.model import Project
+from swarmctl.deploy.model import Container, Project
 from swarmctl.deploy.pins import pinned_node, remove_first_pin
 from swarmctl.deploy.plan import describe, plan
 from swarmctl.deploy.translate import complete, translate
@@ -49,14 +48,29 @@ def cluster(cluster):
     return replace(cluster, nodes=nodes, inventories=dict.fromkeys(nodes, InventoryFacts()))
 
 
-def having(cluster, *nodes, name="shop_data", writers=()):
-    facts = InventoryFacts(volumes=(VolumeFacts(name=name, writers=writers),))
+def having(cluster, *nodes, name="shop_data", **fields):
+    facts = InventoryFacts(volumes=(VolumeFacts(name=name, **fields),))
     return replace(cluster, inventories=cluster.inventories | dict.fromkeys(nodes, facts))
 
 
 def silent(cluster, node):
     answers = {key: facts for key, facts in cluster.inventories.items() if key != node}
     return replace(cluster, inventories=answers, unasked=frozenset({node}))
+
+
+def of_docker(cluster, node):
+    description = NodeDescription(hostname=node, engine=EngineDescription())
+    nodes = cluster.nodes | {node: replace(cluster.nodes[node], description=description)}
+    return silent(replace(cluster, nodes=nodes), node)
+
+
+def on(constraint):
+    return {"deploy": {"placement": {"constraints": [f"node.hostname{constraint}"]}}}
+
+
+def refusal(stack):
+    (error,) = stack.report.errors
+    return error
 
 
 def answering(state, cluster):
@@ -134,8 +148,8 @@ def test_a_home_yields_to_the_volume_only_if_it_is_known_to_lack_it(cluster):
     moved = replace(having(cluster, "m3"), homes={"shop_db": {"m2"}})
     service = only(deploy(moved, db=DATA))
     assert (service.first_node, service.new_home) == ("m3", "m3")
-    for state in (silent(moved, "m2"), having(moved, "m2")):
-        service = only(deploy(state, db=DATA), "the one on m2 is used, and not the one on m3")
+    for state in (of_docker(moved, "m2"), having(moved, "m2")):
+        service = only(deploy(state, db=DATA))
         assert (service.first_node, service.new_home) == ("", "")
 
 
@@ -160,15 +174,75 @@ def test_a_running_service_keeps_its_copy(cluster, deployed):
     assert only(deploy(running, db=DATA)).data_nodes == {"m2"}
 
 
-def test_doubts_are_named(cluster):
-    only(deploy(silent(cluster, "m2"), db=DATA), "m2 could not be asked")
-    outage = cluster.inventories | {"m3": InventoryFacts(volumes_error="the engine is down")}
-    only(deploy(replace(cluster, inventories=outage), db=DATA), "m3 could not be asked")
-    only(deploy(having(cluster, "m2", "m3"), db=DATA), "not the one on m3")
-    elsewhere = {"deploy": {"placement": {"constraints": ["node.hostname==m3"]}}}
-    only(deploy(having(cluster, "m2"), db=DATA | elsewhere), "which the constraints exclude")
-    spread = {"scale": 2, "deploy": {"placement": {"max_replicas_per_node": 1}}}
-    only(deploy(having(cluster, "m2", "m3"), db=DATA | spread), "replicas may start on other nodes")
+@pytest.mark.parametrize("home", ["shop_db", "shop_renamed"])
+@pytest.mark.parametrize("copies", [(), ("m3",)])
+def test_a_silent_node_that_has_run_the_project_blocks_until_it_is_removed(cluster, home, copies):
+    state = replace(having(cluster, *copies), homes={home: {"m2"}}, home_slots={home: {1: "m2"}})
+    outage = state.inventories | {"m2": InventoryFacts(volumes_error="the engine is down")}
+    for blocked in (silent(state, "m2"), replace(state, inventories=outage)):
+        assert "'swarm node rm --force m2'" in refusal(deploy(blocked, db=DATA))
+    removed = replace(silent(state, "m2"), unasked=frozenset())
+    removed = replace(removed, nodes={key: cluster.nodes[key] for key in ("m1", "m3")})
+    assert only(deploy(removed, db=DATA)).first_node == (*copies, "m1")[0]
+    released = only(deploy(removed, db=DATA | WORKERS)).released_slots
+    assert released == ({1: ""} if home == "shop_db" else {})
+
+
+def test_a_task_shows_that_a_node_has_run_the_project(cluster, deployed):
+    state = silent(answering(deployed(deploy(cluster, web={}), "m2"), cluster), "m2")
+    assert not deploy(state, web={}, db=DATA).report.errors
+    state.tasks[0].status.container.container_id = "container"
+    assert "its data may be on m2" in refusal(deploy(state, web={}, db=DATA))
+    assert not deploy(state, web={}).report.errors
+
+
+def test_a_silent_node_blocks_no_volume_whose_place_is_known(cluster, deployed):
+    only(deploy(replace(silent(cluster, "m2"), homes={"blog_db": {"m2"}}), db=DATA))
+    homes = {"shop_db": {"m3"}, "shop_cache": {"m2"}}
+    only(deploy(replace(silent(having(cluster, "m3"), "m2"), homes=homes), db=DATA))
+    running = silent(answering(deployed(deploy(cluster, db=DATA), "m2"), cluster), "m2")
+    assert not deploy(running, db=DATA).report.errors
+    never_run = replace(running, tasks=[], homes={"shop_cache": {"m2"}})
+    assert not deploy(never_run, db=DATA).report.errors
+
+
+def test_a_node_of_docker_blocks_only_for_the_data_of_a_removed_service(cluster):
+    state = replace(of_docker(cluster, "m2"), homes={"shop_old": {"m2"}})
+    assert "add a constraint for that node, or create" in refusal(deploy(state, db=DATA))
+    only(deploy(state, db=DATA | on("==m2")))
+    only(deploy(having(state, "m1", is_empty=True), db=DATA))
+    assert not deploy(state, db=DATA, old={}).report.errors
+
+
+def test_one_of_several_copies_is_not_guessed(cluster):
+    both = having(cluster, "m2", "m3")
+    assert "it has data on m2, m3: add a constraint" in refusal(deploy(both, db=DATA))
+    assert only(deploy(both, db=DATA | on("==m3"))).data_nodes == {"m3"}
+    assert only(deploy(having(both, "m1", "m2", is_empty=True), db=DATA)).first_node == "m3"
+    only(deploy(having(cluster, "m2", "m3", is_empty=True), db=DATA))
+    only(deploy(both, reader={"volumes": [DATA["volumes"][0] | {"read_only": True}]}))
+    only(deploy(having(cluster, "m2", "m3", name="old", options={"type": "nfs"}), db=EXTERNAL))
+    container = Container("old", {}, is_running=False, written=["shop_data"])
+    used_here = replace(having(both, "m1"), containers=[container])
+    assert only(deploy(used_here, db=DATA)).first_node == "m1"
+
+
+def test_constraints_may_not_lead_away_from_the_data(cluster):
+    state = having(cluster, "m2")
+    for excluded in (state, having(state, "m3", is_empty=True)):
+        assert "which the constraints exclude" in refusal(deploy(excluded, db=DATA | on("==m3")))
+    only(deploy(having(state, "m3"), db=DATA | on("==m3")))
+    only(deploy(having(cluster, "m2", is_empty=True), db=DATA | on("==m3")))
+
+
+def test_spread_replicas_must_find_their_copies(cluster):
+    def spread(*constraints):
+        placement = {"max_replicas_per_node": 1, "constraints": list(constraints)}
+        return DATA | {"scale": 2, "deploy": {"placement": placement}}
+
+    assert "may start on other nodes" in refusal(deploy(having(cluster, "m2", "m3"), db=spread()))
+    only(deploy(having(cluster, "m2"), db=spread("node.hostname!=m1")))
+    only(deploy(having(cluster, "m1", "m2", "m3"), db=spread()))
 
 
 def test_volumes_on_two_nodes_are_an_error(cluster):
@@ -183,26 +257,30 @@ def test_an_external_volume_that_no_node_has_is_an_error(cluster, deployed, sett
     for state in (cluster, running):
         (error,) = deploy(state, db=EXTERNAL | settings).report.errors
         assert "no node has the external volume old" in error
-        assert not deploy(having(state, "m2", name="old"), db=EXTERNAL | settings).report.errors
+        everywhere = having(state, *cluster.nodes, name="old", is_empty=True)
+        assert not deploy(everywhere, db=EXTERNAL | settings).report.errors
 
 
-def test_an_external_volume_that_may_exist_or_is_in_use_gets_a_warning(cluster, deployed):
-    def warnings(state, settings=EXTERNAL):
-        report = deploy(state, db=settings).report
-        assert report.errors == []
-        return " ".join(text for text in report.warnings if "external volume old" in text)
+@pytest.mark.parametrize(
+    "settings", [{"mode": "global"}, {"labels": {"overswarm.sticky": "false"}}]
+)
+def test_an_external_volume_must_be_wherever_its_service_may_run(cluster, deployed, settings):
+    state = having(cluster, "m2", name="old")
+    stack = deploy(state, db=EXTERNAL | {"deploy": settings})
+    assert "old is missing on m1, m3" in refusal(stack)
+    only(deploy(state, db=EXTERNAL | {"deploy": settings | on("==m2")["deploy"]}))
+    only(deploy(answering(deployed(stack, "m2"), state), db=EXTERNAL | {"deploy": settings}))
 
+
+def test_an_external_volume_is_not_presumed_to_exist(cluster, deployed):
     running = answering(deployed(deploy(cluster, db={})), cluster)
-    assert "m2 could not be asked" in warnings(silent(running, "m2"))
-    assert "m2 could not be asked" in warnings(silent(cluster, "m2"), EXTERNAL | WORKERS)
-    assert deploy(silent(cluster, "m2"), db=EXTERNAL).report.errors
-    engine = EngineDescription(plugins=(PluginDescription(type="Volume", name="nas"),))
-    node = replace(cluster.nodes["m2"], description=NodeDescription(hostname="m2", engine=engine))
-    assert "plugin" in warnings(replace(running, nodes=running.nodes | {"m2": node}))
-    future = {"deploy": {"placement": {"constraints": ["node.hostname==m4"]}}}
-    assert warnings(cluster, EXTERNAL | future)
+    for state in (silent(running, "m2"), of_docker(cluster, "m2")):
+        assert "m2 cannot be asked" in refusal(deploy(state, db=EXTERNAL | WORKERS))
+    only(deploy(of_docker(cluster, "m2"), db=EXTERNAL | on("==m2")), "cannot be asked")
+    assert "no node has" in refusal(deploy(cluster, db=EXTERNAL | on("==m4")))
     in_use = answering(deployed(deploy(cluster, db=EXTERNAL), "m2"), cluster)
-    assert "an empty one" in warnings(in_use)
+    assert "no node has" in refusal(deploy(in_use, db=EXTERNAL))
+    assert not deploy(silent(in_use, "m2"), db=EXTERNAL).report.errors
 
 
 def test_the_plan_names_the_shared_volume_and_where_it_is(cluster):

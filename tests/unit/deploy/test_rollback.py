@@ -293,7 +293,7 @@ def test_a_service_keeps_its_home_although_the_release_had_no_volume(history):
     history.deploy(DB.format(volumes="", constraint=""))
     history.deploy(DB.format(volumes="data:/data", constraint=""))
     assert labels_of(history.restore().services["shop_db"].spec)["overswarm.sticky"] == "true"
-    assert "it no longer writes to shop_data" in history.plan()
+    assert "no longer writes to shop_data" in history.plan()
 
 
 def test_a_service_returns_to_a_volume_that_a_later_release_did_not_use(history):
@@ -302,9 +302,22 @@ def test_a_service_returns_to_a_volume_that_a_later_release_did_not_use(history)
     history.change(inventories={"m2": InventoryFacts(volumes=(VolumeFacts(name="shop_data"),))})
     assert history.cluster.allowed_nodes(history.restore().services["shop_db"].spec) == {"m2"}
     history.change(inventories={"m2": InventoryFacts()})
-    assert "it starts with empty data" in history.plan()
-    history.change(inventories={}, unasked=frozenset({"m2"}))
-    assert "not clear which node has its data" in history.restore().report.errors[0]
+    assert "no node has its data in shop_data" in history.restore().report.errors[0]
+    facts = InventoryFacts(volumes=(VolumeFacts(name="shop_data"),))
+    history.change(inventories={"m1": facts}, unasked=frozenset({"m2"}))
+    assert history.restore().report.errors == []
+    history.change(homes={"shop_old": {"m2"}})
+    assert "its data may be on m2" in history.restore().report.errors[0]
+
+
+def test_a_service_does_not_return_to_a_volume_that_its_home_lacks(history):
+    history.deploy(DB.format(volumes="data:/data", constraint=""))
+    history.deploy(DB.format(volumes="data:/data", constraint="").replace("data:", "new:"))
+    facts = InventoryFacts(volumes=(VolumeFacts(name="shop_data"),))
+    history.change(inventories={"m2": facts})
+    assert "runs on m1, which lacks its data in shop_data" in history.restore().report.errors[0]
+    history.change(inventories={"m1": facts, "m2": facts})
+    assert history.restore().report.errors == []
 
 
 def test_a_pin_follows_the_node_that_has_replaced_a_lost_one(history):
