@@ -1,6 +1,7 @@
 """``swarm compose``: the commands for a deployed project, in the words of Docker Compose.
 
 - ``group``: the group, with the options that select a project. Start reading here.
+- ``selected``: asks Compose for the project's name and file.
 - ``project``: finds its services by their short names.
 - ``tasks``: describes their tasks in Compose's terms.
 - ``up``, ``listing`` (``ls``, ``ps``), ``execution`` (``exec``, ``run``), ``logs`` and ``stats``:
