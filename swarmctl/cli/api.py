@@ -71,10 +71,13 @@ class Api:
         target: str,
         body: object = None,
         headers: Mapping[str, str] | None = None,
-        timeout: float = CALL_TIMEOUT,
     ) -> Any:
         """Send a request and return the JSON response, or None if the body is empty."""
-        return _json(self._send(method, target, body, timeout, headers))
+        return _json(self._send(method, target, body, headers=headers))
+
+    def post(self, target: str, body: object = None, timeout: float = CALL_TIMEOUT) -> None:
+        """Send a request whose status alone matters. Podman answers some with plain text."""
+        _read(self._send("POST", target, body, timeout))
 
     def stream(self, target: str) -> BinaryIO:
         """GET a path without a timeout, and return the response body as a stream.
@@ -105,6 +108,8 @@ class Api:
         """Send a request, and return the response, which the caller must close."""
         data = b"" if body is None else json.dumps(body).encode()
         fields = {"Host": "swarm", "User-Agent": USER_AGENT, "Content-Length": len(data)}
+        if data:  # The engine's own routes insist on it.
+            fields["Content-Type"] = "application/json"
         if method != "GET":
             fields.update([self.user_header()])
         fields.update(headers or {})
@@ -161,12 +166,16 @@ def path(*parts: str, **query: object) -> str:
     return f"{text}?{urlencode(values, errors='surrogateescape')}" if values else text
 
 
-def _json(response: BinaryIO) -> Any:
+def _read(response: BinaryIO) -> bytes:
     try:
         with response:
-            data = _content(response).read()
+            return _content(response).read()
     except TimeoutError as error:
         raise UnavailableError("the daemon is not responding") from error
+
+
+def _json(response: BinaryIO) -> Any:
+    data = _read(response)
     try:
         return json.loads(data) if data.strip() else None
     except ValueError as error:
