@@ -30,7 +30,13 @@ from agent.tasks.engine_container import NOT_FOUND
 from agent.tasks.predecessors import Replica, started_containers
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.client import EngineError
-from swarm.docker.replica_volumes import adopted_by, link_request, normal_target, replica_volume
+from swarm.docker.replica_volumes import (
+    adopted_by,
+    is_temporary,
+    link_request,
+    normal_target,
+    replica_volume,
+)
 from swarm.model import Task, TaskVolumes
 from swarm.settings.local_data import has_replica_volumes, is_data, may_leave_data
 from swarm.settings.one_off import origin_of
@@ -44,8 +50,6 @@ IMAGE_LABEL: Final = "overswarm.image-id"
 """Label of such a container that holds the ID of its task's image."""
 
 _GENERATED_NAME: Final = re.compile(r"[0-9a-f]{64}")
-_TEMPORARY: Final = re.compile(r"(/var)?/tmp|(/var/run|/run|/dev|/sys)(/.*)?")
-"""Paths for files that are of no use to another process, such as locks and sockets."""
 
 
 class AnonymousVolumes:
@@ -219,7 +223,7 @@ def _anonymous_targets(spec: specs_pb2.ContainerSpec, image: Mapping[str, Any]) 
             targets.add(normal_target(mount.target))
         else:
             targets.discard(normal_target(mount.target))
-    return {target for target in targets if not _TEMPORARY.fullmatch(target)}
+    return {target for target in targets if not is_temporary(target)}
 
 
 def _volumes_of(container: Mapping[str, Any]) -> dict[str, str]:
@@ -239,9 +243,7 @@ def _anonymous_volumes(container: Mapping[str, Any]) -> dict[str, str]:
     return {
         target: name
         for target, name in volumes.items()
-        if _GENERATED_NAME.fullmatch(name)
-        and name not in named
-        and not _TEMPORARY.fullmatch(target)
+        if _GENERATED_NAME.fullmatch(name) and name not in named and not is_temporary(target)
     }
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import posixpath
+import re
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -22,6 +23,13 @@ ADOPTED_LABEL: Final = "overswarm.adopted-volume"
 
 SLOT_TEMPLATE: Final = "{{.Task.Slot}}"
 """Stands for the slot in a service's spec."""
+
+_TEMPORARY: Final = re.compile(r"(/var)?/tmp|(/var/run|/run|/dev|/sys)(/.*)?")
+
+
+def is_temporary(target: str) -> bool:
+    """Return whether a path is for files that no other process needs, such as locks and sockets."""
+    return bool(_TEMPORARY.fullmatch(target))
 
 
 def normal_target(path: str) -> str:

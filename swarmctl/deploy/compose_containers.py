@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from swarm.contract import PROJECT_LABEL
 from swarm.docker.compose_labels import NUMBER_LABEL, SERVICE_LABEL, is_one_off
 from swarm.docker.convert import Json
-from swarm.docker.replica_volumes import normal_target
+from swarm.docker.replica_volumes import is_temporary, normal_target
 
 _GENERATED_NAME: Final = re.compile(r"[0-9a-f]{64}")
 _ENDPOINT_SETTINGS: Final = ("Aliases", "DriverOpts", "GwPriority", "IPAMConfig", "Links")
@@ -108,10 +108,11 @@ class ComposeContainer:
                 storage[target] = Storage(source, is_volume, bool(mount.get("RW")))
         return storage
 
-    def inherited_volumes(self, service: Json) -> dict[str, str]:
+    def inherited_volumes(self, service: Json, *, with_unlisted: bool) -> dict[str, str]:
         """Return the volumes that Compose would hand to the next container, by their targets.
 
-        Those are the ones at paths for which the service's file names no source.
+        Those are the ones at paths for which the service's file names no source. Those that only
+        the image declares count ``with_unlisted``, unless they are for temporary files.
         """
         entries = {normal_target(entry["target"]): entry for entry in service.get("volumes", ())}
         declared = set(map(normal_target, self.inspected["Config"].get("Volumes") or ()))
@@ -120,7 +121,8 @@ class ComposeContainer:
             if entry := entries.get(target):
                 is_inherited = entry["type"] == "volume" and not entry.get("source")
             else:
-                is_inherited = target in declared or bool(_GENERATED_NAME.fullmatch(storage.source))
+                is_anonymous = target in declared or bool(_GENERATED_NAME.fullmatch(storage.source))
+                is_inherited = is_anonymous and with_unlisted and not is_temporary(target)
             if storage.is_volume and is_inherited:
                 volumes[target] = storage.source
         return volumes

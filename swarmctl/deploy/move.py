@@ -23,20 +23,10 @@ from swarmctl.deploy.files import new_files
 from swarmctl.deploy.model import ClusterState, Project, Report, Stack, StackService
 from swarmctl.deploy.move_record import MoveRecord, read_record
 from swarmctl.deploy.placement import is_available
-from swarmctl.deploy.specs import is_global, is_job, mounts_of
+from swarmctl.deploy.specs import is_global, is_job, labels_of, mounts_of
 from swarmctl.text import listed
 
-_NETWORK_SETTINGS: Final = (
-    "Name",
-    "Driver",
-    "Options",
-    "Labels",
-    "IPAM",
-    "Internal",
-    "Attachable",
-    "EnableIPv4",
-    "EnableIPv6",
-)
+_NETWORK_SETTINGS: Final = ("Name", "Driver", "Options", "Labels", "IPAM", "Internal", "Attachable")
 
 
 class Link(NamedTuple):
@@ -171,9 +161,7 @@ class Move:
         """Return the record of this move, which includes that of an unfinished one."""
         record = read_record(stack.name, self.cluster, [item.id for item in self.containers])
         for name, network in self.networks.items():
-            record.networks[name] = {
-                key: network[key] for key in _NETWORK_SETTINGS if key in network
-            }
+            record.networks[name] = _network_request(network)
         for container in self.containers:
             record.restart_policies.setdefault(container.id, container.restart_policy)
             if container.is_running and container.id not in record.running:
@@ -203,19 +191,22 @@ class Move:
     def _links(self) -> Iterator[tuple[str, Link]]:
         for key in sorted({container.service for container in self.replaced}):
             service = self.project.services[key]
-            for slot, container in self._slots(key).items():
-                for target, volume in sorted(container.inherited_volumes(service).items()):
+            spec = ServiceSpec()
+            lifecycle.set_mode(spec, self.project, key)
+            labels_of(spec).update(service.get("deploy", {}).get("labels", {}))
+            keeps_all = not (is_job(spec) or may_leave_data(spec))
+            for slot, container in self._slots(key, spec).items():
+                volumes = container.inherited_volumes(service, with_unlisted=keeps_all)
+                for target, volume in sorted(volumes.items()):
                     name = replica_volume(self.project.service_name(key), target, slot)
                     if name != volume:
                         yield name, Link(volume, container, target)
 
-    def _slots(self, key: str) -> Mapping[int | str, ComposeContainer]:
+    def _slots(self, key: str, spec: ServiceSpec) -> Mapping[int | str, ComposeContainer]:
         """Give each container of a service a slot: its own number, if all of those will run."""
         own = [container for container in self.replaced if container.service == key]
         # While Compose replaces a container, two have the same number.
         by_number = {item.number: item for item in sorted(own, key=lambda item: item.is_running)}
-        spec = ServiceSpec()
-        lifecycle.set_mode(spec, self.project, key)
         numbers = sorted(by_number)[: 1 if is_global(spec) else None]
         has_gaps = numbers[-1] > lifecycle.replicas_of(self.project.services[key])
         slots: dict[int | str, ComposeContainer] = {}
@@ -319,6 +310,16 @@ class Move:
                 f"Compose has its data on {here}, {problem}. If it does not need that data, set"
                 f' {STICKY_LABEL}: "false" in deploy.labels'
             )
+
+
+def _network_request(network: Json) -> Json:
+    """Return the request that creates an inspected network again."""
+    request = {key: network[key] for key in (*_NETWORK_SETTINGS, "EnableIPv6") if key in network}
+    # Podman reports EnableIPv4 as false for every network.
+    subnets = [pool.get("Subnet", "") for pool in network.get("IPAM", {}).get("Config") or ()]
+    if subnets and all(":" in subnet for subnet in subnets):
+        request["EnableIPv4"] = False
+    return request
 
 
 def _check_storage(

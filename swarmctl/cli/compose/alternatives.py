@@ -54,7 +54,6 @@ _FLAGS: Final = {
         "--scale": "set deploy.replicas in the file, or use 'swarm service scale'",
         "-t --timeout": _GRACE_PERIOD,
         "-w --watch": "run 'swarm compose up' after each change",
-        "-y --yes": "omit it; nothing is asked",
     },
     "stop": {"-t --timeout": _GRACE_PERIOD},
     "restart": {"-t --timeout": _GRACE_PERIOD},

@@ -22,6 +22,7 @@ shared_options: Callable[[Any], Any] = add_options(
             "The project's directory on the server, for relative bind mounts; it is remembered",
             metavar="DIRECTORY",
         ),
+        flag("-y, --yes", "Move the project from plain Compose without asking"),
         flag("--dry-run", "Print the plan, and change nothing in the swarm"),
     ]
 )
@@ -48,6 +49,7 @@ def deploy(
     prune: bool,
     rollback_on_failure: bool,
     with_registry_auth: bool,
+    yes: bool,
     timeout: int,
     timeout_option: str = "--timeout",
     server_directory: str = "",
@@ -61,6 +63,9 @@ def deploy(
 
     The exit status is 0 only if the new version runs. An interrupted deployment can be repeated.
     A deployment that changes something is a release, which 'swarm compose rollback' undoes.
+
+    If the project has containers under plain Compose, it asks, and then replaces them and takes
+    over their volumes. If that fails, they run again.
     """
     start_ssh(host)  # Log in during the imports, and while Compose reads the project.
     from swarm.client import connect
@@ -69,6 +74,7 @@ def deploy(
     from swarmctl.cli.deploy.compose import Compose
     from swarmctl.cli.deploy.deployment import Deployment
     from swarmctl.cli.deploy.lock import lock_project
+    from swarmctl.cli.deploy.move import confirm_move, require_terminal
     from swarmctl.cli.deploy.release import git_commit
     from swarmctl.cli.deploy.rollback import undoing_failure
     from swarmctl.cli.deploy.selection import Selection
@@ -93,11 +99,16 @@ def deploy(
                     prune=prune,
                     server_directory=server_directory,
                 )
+                if deployment.move.is_needed and not (yes or dry_run):
+                    require_terminal(project.name)  # before a long build
                 deployment.prepare_images(build=not no_build, pull=pull, dry_run=dry_run)
                 change = deployment.show_plan()
                 if dry_run:
                     return
-                with undoing_failure(api, client, lock, options, rolls_back=rollback_on_failure):
+                if deployment.move.is_needed and not yes:
+                    confirm_move(project.name)
+                undo = undoing_failure(api, client, lock, options, rolls_back=rollback_on_failure)
+                with deployment.guarded(undo):
                     commit = partial(git_commit, project.directory)
                     change.carry_out(lock, options, commit, prepare=deployment.prepare_data)
             click.echo(f"{project.name} is deployed.")

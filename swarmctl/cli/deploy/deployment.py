@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
+from collections.abc import Iterator
 from functools import partial
 from typing import Final
+
+import click
 
 from swarm.client import Client
 from swarmctl.cli.api import Api
@@ -14,6 +18,7 @@ from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.exposure import warn_of_exposure
 from swarmctl.cli.deploy.images import Images
 from swarmctl.cli.deploy.lock import ProjectLock
+from swarmctl.cli.deploy.move import Mover, find_move, real_path_on
 from swarmctl.cli.deploy.profiles import with_inactive_services
 from swarmctl.cli.deploy.release import last_content
 from swarmctl.cli.deploy.sources import find_sources, record_directory
@@ -23,6 +28,7 @@ from swarmctl.deploy.image_volumes import deployed_volumes, with_volumes
 from swarmctl.deploy.model import ClusterState, Project
 from swarmctl.deploy.seeding import seeds
 from swarmctl.deploy.translate import complete, translate
+from swarmctl.text import printable
 
 MAX_SURVEY_AGE: Final = 1.0
 """Seconds for which a survey of the cluster may decide a plan. A longer build needs a new one."""
@@ -49,6 +55,7 @@ class Deployment:
         self._api = api
         self._client = client
         self._compose = compose
+        self._lock = lock
         self._prune = prune
         self._project = project
         self._reporter = Reporter("deployed")
@@ -62,6 +69,7 @@ class Deployment:
         project = with_inactive_services(compose, project, self._cluster, prune=prune)
         self._sources = find_sources(api.host, compose, project, self._cluster, server_directory)
         self._project = self._sources.project
+        self._plan_move(self._cluster)
         self._without_image_volumes = translate(self._project, self._cluster)
         self._translate(deployed_volumes(self._without_image_volumes, self._cluster))
 
@@ -79,7 +87,7 @@ class Deployment:
         images.pin(self._compose)
         volumes = images.volumes(self._without_image_volumes, self._compose)
         if time.monotonic() - self._surveyed_at > MAX_SURVEY_AGE:
-            self._cluster = self._survey()
+            self._plan_move(self._survey())
         self._translate(volumes)
         for service in self._stack.services.values():
             images.apply(service)
@@ -93,7 +101,20 @@ class Deployment:
         warn_of_exposure(self._project, self._stack, self._cluster, engine, self._api.host)
         self._reporter.print(self._stack)
         change.print_plan()
+        for line in self.move.describe() if self.move.is_needed else ():
+            click.echo(printable(line))
         return change
+
+    @contextlib.contextmanager
+    def guarded(self, rollback: contextlib.AbstractContextManager[None]) -> Iterator[None]:
+        """Undo a failure in the block: a move by the return to Compose, others by ``rollback``."""
+        with contextlib.ExitStack() as guards:
+            if not (self.move.is_needed and self.move.is_whole):
+                guards.enter_context(rollback)
+            if self.move.is_needed:
+                mover = Mover(self._api, self._client, self._lock, self.move, self._stack)
+                guards.enter_context(mover.moving())
+            yield
 
     def prepare_data(self) -> None:
         record_directory(self._api, self._sources, self._cluster)
@@ -101,10 +122,16 @@ class Deployment:
         seed_volumes(self._api, seeds(self._stack, self._cluster), local_image)
 
     def _survey(self) -> ClusterState:
-        return read_state(self._api, self._client, self.name, question_about(self._project))
+        question = question_about(self._project, is_new=not self._lock.releases)
+        return read_state(self._api, self._client, self.name, question)
+
+    def _plan_move(self, cluster: ClusterState) -> None:
+        self.move = find_move(self._api, self._project, cluster)
+        self._cluster = self.move.after_stop()
 
     def _translate(self, image_volumes: dict[str, set[str]]) -> None:
         project = with_volumes(self._project, image_volumes)
         self._stack = translate(project, self._cluster, prune=self._prune)
         self._sources.apply(self._stack, self._cluster)
+        self.move.check(self._stack, real_path_on(self._api.host))
         self._reporter.print(self._stack)

@@ -52,7 +52,7 @@ class OldContainers:
             for container in self._move.containers:
                 if name in container.endpoints:  # Podman keeps the network of a stopped container.
                     target = path("networks", network["Id"], "disconnect")
-                    self._api.call("POST", target, {"Container": container.id})
+                    self._api.post(target, {"Container": container.id})
             self._api.call("DELETE", path("networks", network["Id"]))
 
     def restore(self) -> list[str]:
@@ -103,12 +103,12 @@ class OldContainers:
 
     def _stop(self, container: ComposeContainer) -> None:
         timeout = container.stop_seconds + CALL_TIMEOUT
-        self._api.call("POST", path("containers", container.id, "stop"), timeout=timeout)
+        self._api.post(path("containers", container.id, "stop"), timeout=timeout)
 
     def _set_restart_policy(self, container: ComposeContainer, policy: Json) -> None:
         target = path("containers", container.id, "update")
         with contextlib.suppress(NotFoundError):  # Podman before 5.1 lacks this request.
-            self._api.call("POST", target, {"RestartPolicy": policy})
+            self._api.post(target, {"RestartPolicy": policy})
 
     def _restore_network(self, name: str) -> None:
         networks = self._api.get("/networks")
@@ -116,25 +116,25 @@ class OldContainers:
             return
         request = self._record.networks[name]
         try:
-            self._api.call("POST", "/networks/create", request)
+            self._api.post("/networks/create", request)
         except SwarmError:
             if self._move.has_fixed_subnets(name):
                 raise
             # The engine may have given the subnet to another network, such as docker_gwbridge.
             pools = {**request["IPAM"], "Config": []}
-            self._api.call("POST", "/networks/create", {**request, "IPAM": pools})
+            self._api.post("/networks/create", {**request, "IPAM": pools})
 
     def _restore_container(self, container: ComposeContainer) -> None:
         present = self._inspect(container)
         for name, endpoints in self._record.endpoints.items():
             if container.id in endpoints and name not in present.endpoints:
                 request = {"Container": container.id, "EndpointConfig": endpoints[container.id]}
-                self._api.call("POST", path("networks", name, "connect"), request)
+                self._api.post(path("networks", name, "connect"), request)
         policy = self._record.restart_policies[container.id]
         if policy and policy != present.restart_policy:
             self._set_restart_policy(container, policy)
         if container.id in self._record.running and not present.is_running:
-            retry(partial(self._api.call, "POST", path("containers", container.id, "start")))
+            retry(partial(self._api.post, path("containers", container.id, "start")))
             _say(container, "started")
 
     def _is_awaited(self, container: ComposeContainer) -> bool:

@@ -28,7 +28,8 @@ UNTRIED = {
     "update": "--log --log-cert",
     # They need a registry, a second platform, a slow push, a second manager with images, or a
     # failed release, as in tests/lab/test_releases.py, or a laptop, as in test_laptop_mounts.py.
-    "deploy": "--pull --rollback-on-failure --server-directory --with-registry-auth",
+    # --yes needs containers under Compose, as in test_move_from_compose.py.
+    "deploy": "--pull --rollback-on-failure --server-directory --with-registry-auth --yes",
     "compose rollback": "--dry-run --project-name --timeout --with-registry-auth",
     "image push": "--platform --quiet",
     "node demote": "--force",

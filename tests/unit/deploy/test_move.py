@@ -108,7 +108,9 @@ def test_the_containers_ports_volumes_and_networks_are_no_conflict(resolve, clus
 def test_each_replica_adopts_its_own_volumes(resolve, cluster, container, settings, numbers, slots):
     project = resolve(f"{{services: {{db: {{image: db, volumes: [/listed/], {settings}}}}}}}")
     containers = [
-        container(number=number, mounts={"/listed": f"old{number}", "/image": str(number) * 64})
+        container(
+            number=number, mounts={"/listed": f"old{number}", "/image": str(number) * 64, "/run": A}
+        )
         for number in numbers
     ]
     move, stack = planned(project, cluster, *containers)
@@ -116,7 +118,8 @@ def test_each_replica_adopts_its_own_volumes(resolve, cluster, container, settin
     expected = {}
     for number, slot in zip(numbers, slots, strict=True):
         expected[replica_volume("shop_db", "/listed", slot)] = f"old{number}"
-        expected[replica_volume("shop_db", "/image", slot)] = str(number) * 64
+        if "job" not in settings:
+            expected[replica_volume("shop_db", "/image", slot)] = str(number) * 64
     assert {name: link.volume for name, link in move.links.items()} == expected
 
 
@@ -219,6 +222,14 @@ def test_no_other_container_loses_its_network(resolve, cluster, container):
     network = NETWORK | {"Containers": {"db1": {"Name": "shop-db-1"}, "x": {"Name": "proxy"}}}
     (error,) = planned(resolve(PLAIN), cluster, container(), networks=[network])[1].report.errors
     assert "docker network disconnect shop_default proxy" in error
+
+
+@pytest.mark.parametrize(("subnet", "has_ipv4"), [("10.89.0.0/24", True), ("fd00::/64", False)])
+def test_a_network_returns_with_its_subnets(resolve, cluster, container, subnet, has_ipv4):
+    network = NETWORK | {"EnableIPv4": False, "IPAM": {"Config": [{"Subnet": subnet}]}}
+    move, stack = planned(resolve(PLAIN), cluster, container(), networks=[network])
+    request = move.record(stack).networks["shop_default"]
+    assert (request["IPAM"], request.get("EnableIPv4", True)) == (network["IPAM"], has_ipv4)
 
 
 def test_a_network_that_compose_has_not_created_stays(resolve, cluster, container):
