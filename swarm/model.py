@@ -815,6 +815,7 @@ class Service:
     last_edit: Edit | None = None
     rollback_target: RollbackTarget = RollbackTarget.LAST_UPDATE
     stopped: bool = False
+    writes_since: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -882,6 +883,7 @@ class Task:
     slot_state: SlotState | None = None
     is_monitored: bool = False
     """An update in progress would count its failure. This is set in assignments, never stored."""
+    writes_since: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

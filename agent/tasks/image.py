@@ -40,6 +40,7 @@ from agent.tasks.fetch_progress import FetchProgress
 from agent.tasks.host import ImageHost
 from agent.tasks.kept_files import KeptFiles, remove_image
 from agent.tasks.names import container_name
+from agent.tasks.other_writers import OtherWriters
 from agent.tasks.own_names import own_hosts
 from agent.tasks.podman_wiring import PodmanWiring
 from agent.tasks.restart import RestartWatch
@@ -93,6 +94,7 @@ class ImageContainer(EngineContainer):
         self._kept = KeptFiles(task)
         self._volumes = AnonymousVolumes(task)
         self._volume_report = task.status.volumes
+        self._writers = OtherWriters(host, task)
         self._silence = SilenceWatch(host, task, lambda: self._id)
         self._restarts = RestartWatch(host)
         self._health_interval = 0.0  # 0 if there is no health check
@@ -214,6 +216,7 @@ class ImageContainer(EngineContainer):
         engine = await self._engine.require()
         image_spec.check_supported(self._task, self._spec, engine.version)
         await check_offered(self._host.settings, self._task)
+        await self._writers.wait()
         if reference.is_swarm_image(self._spec.image):
             image = reference.parse(self._spec.image)
             progress = FetchProgress(self._host.session, self._task.id)
@@ -323,6 +326,7 @@ class ImageContainer(EngineContainer):
     async def _start(self) -> None:
         # An earlier agent, with other settings, may have created the container.
         await check_offered(self._host.settings, self._task)
+        await self._writers.check()
         with self._preparing_networks():
             async with self._wiring.starting(self._id, self._spec):
                 await self._call("POST", "start", timeout=NO_TIMEOUT)

@@ -23,6 +23,7 @@ from swarm.docker.task_templates import expand_container
 from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
 from swarm.model import NodeDescription, Platform, PortProtocol, PublishMode, Task
 from swarm.settings import compose, devices
+from swarm.task_writers import container_labels
 
 # The first Docker API versions that support these mount options. Older engines silently ignore
 # them, and would mount something other than what the user asked for.
@@ -173,7 +174,12 @@ def container_request(
         "User": spec.user,
         "Tty": spec.tty,
         "OpenStdin": spec.open_stdin,
-        "Labels": {**task.annotations.labels, **spec.labels, **task_labels(task)},
+        "Labels": {
+            **task.annotations.labels,
+            **spec.labels,
+            **container_labels(task),
+            **task_labels(task),
+        },
         "ExposedPorts": {target: {} for target in ports},
         "NetworkingConfig": {"EndpointsConfig": dict(list(network.endpoints.items())[:1])},
         "HostConfig": {

@@ -20,6 +20,7 @@ Start with ``networks`` or ``services``.
 - ``placement``: creates the tasks that a scheduler places on nodes.
 - ``scheduler_leases``: decides which copy of an external scheduler may write.
 - ``homes``: records which node has the data of each sticky slot.
+- ``writers``: keeps a service from writing to another project's data.
 - ``successors``: moves the homes and pins of a lost node.
 - ``subnets``, ``addresses``, ``endpoints``: allocate subnets, VNIs, IP addresses, virtual IPs and
   published ports.

@@ -16,6 +16,7 @@ from manager.cluster.homes import homes_of
 from manager.cluster.service_spec import check_service_spec, service_networks
 from manager.cluster.services import create_service
 from manager.cluster.tasks import has_anonymous_volumes, has_run, is_active, is_live
+from manager.cluster.writers import check_writers
 from manager.store import Transaction, View, name_of
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
@@ -204,6 +205,7 @@ def create_job(tx: Transaction, replica: Replica, *, job_id: str) -> None:
     )
     check_service_spec(job)
     create_service(tx, job, service_id=job_id)
+    check_writers(tx, job_id)
 
 
 def _check_node(view: View, replica: Replica) -> None:

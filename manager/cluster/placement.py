@@ -27,6 +27,7 @@ from manager.cluster.requirements import unsupported
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import check_networks, service_networks
 from manager.cluster.tasks import job_iteration
+from manager.cluster.writers import Holders
 from manager.store import Address, Transaction, holds_addresses, name_of
 from swarm.contract import PULL_ONLY_LABEL
 from swarm.errors import (
@@ -77,6 +78,7 @@ class _Template:
 
     service: Service
     attachments: tuple[_Attachment, ...]
+    holders: Holders
     endpoint: Endpoint | None = None
     ipv4_endpoint: Endpoint | None = None
     """The endpoint without IPv6, for Docker engines, which allow one virtual IP per network."""
@@ -201,6 +203,14 @@ class Placer:
             self._check_host_port(node_id, port, predecessor)
         service = template.service
         self._check_features(node_id, template)
+        if clashes := template.holders.clashes(node_id, [placement.slot]):
+            raise _refused(
+                RefusalReason.NODE_UNSUITABLE,
+                str(clashes[0]),
+                clashes[0].advice,
+                node_id=node_id,
+                service_id=service.id,
+            )
         fixed = addressing_of(service.spec).slots.get(placement.slot, ())
         annotations = _annotations(placement, service, task_id)
         if pull_only:
@@ -226,6 +236,7 @@ class Placer:
             job_iteration=job_iteration(service),
             assigned_generic_resources=serialize_resources(resources),
             slot_state=slot_state,
+            writes_since=service.writes_since,
         )
         pending = tx.tasks.get(task_id)
         if pending is None:
@@ -278,6 +289,7 @@ class Placer:
         return _Template(
             service=service,
             attachments=tuple(attachments),
+            holders=Holders(self._tx, service),
             endpoint=endpoint,
             ipv4_endpoint=_without_ipv6(endpoint),
             host_ports=tuple(port for port in on_host if port.published_port),

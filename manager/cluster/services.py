@@ -25,6 +25,7 @@ from manager.cluster.secrets import check_files_exist
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import is_job, mode_of, service_networks
 from manager.cluster.tasks import is_active, is_current
+from manager.cluster.writers import with_claims
 from manager.store import Transaction, View
 from swarm.compat_messages import is_rebalance
 from swarm.contract import SCHEDULER_LABEL
@@ -345,7 +346,7 @@ def _with_endpoint(tx: Transaction, service: Service) -> Service:
         endpoint = allocate_endpoint(tx, service, networks)
     except ConflictError as error:  # engines expect INVALID_ARGUMENT for a port in use
         raise InvalidArgumentError(str(error)) from error
-    return replace(service, endpoint=endpoint)
+    return with_claims(tx, replace(service, endpoint=endpoint))
 
 
 def _resolve_networks(tx: Transaction, spec: ServiceSpec) -> tuple[Network, ...]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from manager.cluster.compat_labels import check_changes
 from manager.cluster.networks import prepare_networks
 from manager.cluster.service_spec import MAX_SPEC, check_docker_settings, check_own_settings
-from manager.cluster.services import create_service, update_service
+from manager.cluster.services import create_service, roll_back_service, update_service
+from manager.cluster.writers import check_writers
 from manager.store import Transaction
 from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2
@@ -27,6 +28,7 @@ def apply_create(tx: Transaction, spec: ServiceSpec, service_id: str) -> None:
     check_own_settings(spec)
     prepare_networks(tx, spec)
     create_service(tx, spec, service_id=service_id)
+    check_writers(tx, service_id)
 
 
 def apply_update(
@@ -36,3 +38,10 @@ def apply_update(
     check_changes(check_own_settings, spec, service.spec)
     prepare_networks(tx, spec)
     update_service(tx, service, spec, keeps_previous=keeps_previous)
+    check_writers(tx, service.id, service)
+
+
+def apply_rollback(tx: Transaction, service: Service) -> None:
+    """Revert a service to its previous spec, unless another project has taken over its data."""
+    roll_back_service(tx, service)
+    check_writers(tx, service.id, service)

@@ -20,6 +20,7 @@ from manager.cluster.nodes import can_run, engine_of
 from manager.cluster.policy import why_unfit
 from manager.cluster.service_spec import service_networks
 from manager.cluster.tasks import is_current, runtime_of, status_time
+from manager.cluster.writers import Holders
 from manager.scheduler.capacity import Capacity
 from manager.store import View
 from swarm.contract import AGENT_VERSION_LABEL, ENGINE_LOST_LABEL, ENGINE_PROBLEM_LABEL
@@ -61,6 +62,7 @@ _NO_RUNTIME: Final = "unsupported kind of task on {}"
 _PORT_IN_USE: Final = "host-mode port already in use on {}"
 _UNSUPPORTED: Final = "unsupported setting on {}: it "
 _UNUSABLE_IMAGE: Final = "unsupported image on {}: it "
+_SECOND_WRITER: Final = "data in use on {}: "
 _FULL: Final = "max replicas per node limit exceed"
 
 _VOLUME_MOUNT: Final = 1
@@ -135,6 +137,7 @@ class NodeChooser:
         self._plugins = _plugins(spec)
         self._image = image_of(spec)
         self._networks = _networks(view, service)
+        self._holders = Holders(view, service)
         self._spread_keys = spread_keys(spec.placement)
         self._failures = _recent_failures(view, service, now)
         self._added: Counter[str] = Counter()
@@ -361,6 +364,8 @@ class NodeChooser:
             return _PORT_IN_USE
         if self._limit and self._count(node.id) - spare >= self._limit:
             return _FULL
+        if clashes := self._holders.clashes(node.id):
+            return f"{_SECOND_WRITER}{clashes[0]}; {clashes[0].advice}"
         return self._refused.get(node.id, "")
 
 

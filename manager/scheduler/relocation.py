@@ -13,16 +13,11 @@ from typing import Final, NamedTuple
 
 from manager.cluster.homes import homes_of
 from manager.cluster.tasks import is_active, is_live
+from manager.cluster.writers import future_task, slots_of
 from manager.scheduler.capacity import Capacity
 from manager.scheduler.nodes import NodeChooser
 from manager.scheduler.slots import Slot, SlotKey
-from manager.scheduler.storage_users import (
-    NodeStorage,
-    Replica,
-    future_task,
-    slots_of,
-    tied_slots,
-)
+from manager.scheduler.storage_users import NodeStorage, Replica, tied_slots
 from manager.store import View, name_of
 from swarm.model import Node, Service, SlotHome
 from swarm.reports.homes import status_of

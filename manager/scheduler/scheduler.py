@@ -31,6 +31,7 @@ from swarm.errors import InvariantError, SwarmError
 from swarm.identity.ids import new_id
 from swarm.model import Cluster, Network, Node, Service, SlotHome, SlotState, Task, TaskState
 from swarm.settings.policy import Mode, mode_of
+from swarm.specs import writable_sources_of
 from swarm.timing import MAX_SCHEDULER_PAUSE
 from swarm.util.durations import SECOND
 
@@ -164,6 +165,7 @@ class Scheduler:
                     has_freed_room |= _frees_room(change)
                 case Service(id=service_id):
                     self._plan_at(service_id)
+                    has_freed_room |= _may_free_data(change)
                 case Network() as network:
                     for service in self._store.view.services.by_network(network):
                         self._plan_at(service.id)
@@ -293,6 +295,11 @@ def _frees_room(change: Change) -> bool:
     if not isinstance(new, Task) or not is_live(new):
         return True
     return is_active(new) != is_active(old)
+
+
+def _may_free_data(change: Change) -> bool:
+    """Return whether a change to a service may let another one write to its data."""
+    return isinstance(change.old, Service) and bool(writable_sources_of(change.old.spec.task))
 
 
 def _has_same_annotations(change: Change) -> bool:
