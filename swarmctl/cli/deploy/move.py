@@ -7,6 +7,7 @@ containers stop before the services exist, and start again only once the service
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import posixpath
 import signal
@@ -14,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import FrameType
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -105,10 +106,10 @@ class Mover:
                 self._containers.stop()
                 yield
             except BaseException as error:
-                with _handling_signals(signal.SIG_IGN):
+                with _undisturbed():
                     self._undo(error)
                 raise
-        with _handling_signals(signal.SIG_IGN):
+        with _undisturbed():
             self._finish()
 
     def _check_unchanged(self) -> None:
@@ -150,7 +151,7 @@ class Mover:
     def _undo(self, cause: BaseException) -> None:
         """Return to Compose. Raises PreconditionError, unless that works after an interruption."""
         name = self._stack.name
-        _keep_printing(f"{name}: returning to Compose")
+        click.echo(f"{name}: returning to Compose", err=True)
         if isinstance(cause, SwarmError):
             print_error(str(cause))
         problems: list[str] = []
@@ -174,7 +175,8 @@ class Mover:
         retry(self._lock.check)
         ids: dict[str, set[str]] = {}
         shares_storage = False
-        for service in self._client.control.ListServices(ListServicesRequest()).services:
+        listing = retry(partial(self._client.control.ListServices, ListServicesRequest()))
+        for service in listing.services:
             if service.spec.annotations.name in self._record.created["services"]:
                 ids[service.spec.annotations.name] = {service.id}
                 data = filter(is_data, mounts_of(service.spec))
@@ -240,9 +242,22 @@ def _handling_signals(
             signal.signal(number, earlier)
 
 
-def _keep_printing(line: str) -> None:
-    """Print a line. If the terminal or the pipe is gone, discard all further output."""
-    try:
-        click.echo(line, err=True)
-    except OSError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
+@contextlib.contextmanager
+def _undisturbed() -> Iterator[None]:
+    """Let the block finish, despite signals and a terminal or pipe that has been closed."""
+    stderr = io.TextIOWrapper(io.BufferedWriter(_Stderr()), errors="replace", line_buffering=True)
+    with _handling_signals(signal.SIG_IGN), contextlib.redirect_stderr(stderr):
+        yield
+
+
+class _Stderr(io.RawIOBase):
+    """Standard error, which discards what cannot be written."""
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:
+        try:
+            return os.write(2, data)
+        except OSError:
+            return len(data)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from graphlib import TopologicalSorter
-from typing import Final
+from typing import Final, TypeVar
 
 import click
 
@@ -27,6 +27,8 @@ RELEASE_SECONDS: Final = 30.0
 
 HEALTH_SECONDS: Final = 300.0
 """How long a container that starts again may take to become healthy, if others depend on that."""
+
+T = TypeVar("T")
 
 
 class OldContainers:
@@ -165,18 +167,16 @@ def inspect_all(api: Api, names: Sequence[str]) -> list[ComposeContainer]:
     return containers
 
 
-def retry(call: Callable[[], object]) -> None:
-    """Repeat a call that fails while the removed services still have a network or a port."""
+def retry(call: Callable[[], T]) -> T:
+    """Repeat a call that fails, as while removed services still have a network or a port."""
     deadline = time.monotonic() + RELEASE_SECONDS
     while True:
         try:
-            call()
+            return call()
         except SwarmError as error:
             if isinstance(error, NotFoundError | SshError) or time.monotonic() >= deadline:
                 raise
             time.sleep(POLL_INTERVAL)
-        else:
-            return
 
 
 @contextlib.contextmanager
