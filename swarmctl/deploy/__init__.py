@@ -24,6 +24,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``restarts``: handles services that may be meant to exit.
 - ``conflicts``, ``name_conflicts``, ``port_conflicts``, ``external_volumes``: check the stack
   against what exists.
+- ``move``: plans the move from plain Compose, with ``compose_containers`` and ``move_record``.
 - ``changes``, ``plan``: compare the stack with the running services.
 - ``releases``: what a deployment records. ``rollback`` turns that into a stack again, and
   ``rollback_data`` keeps it with the present data and secrets.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
-from swarm.contract import PROJECT_LABEL, STICKY_LABEL
+from swarm.contract import STICKY_LABEL
 from swarm.settings import addressing, compose, devices
 from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_data
@@ -28,10 +28,9 @@ from swarmctl.warnings.policy import Fault, Specs
 def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> None:
     """Add to the stack's report whatever in the cluster stands in its way."""
     _replace_orphans(stack, cluster)
-    if not _check_plain_compose(stack, cluster):
-        _check_writers(stack, cluster)
-        for name, network in stack.networks.items():
-            _check_network(network, cluster, stack.report.about(f"network {name}"))
+    _check_writers(stack, cluster)
+    for name, network in stack.networks.items():
+        _check_network(network, cluster, stack.report.about(f"network {name}"))
     _check_external(project, cluster, stack.report)
     check_ports(stack, cluster)
     check_names(stack, cluster)
@@ -50,27 +49,6 @@ def check_restored(stack: Stack, cluster: ClusterState) -> None:
     _replace_orphans(stack, cluster)
     _check_writers(stack, cluster)
     check_ports(stack, cluster)
-
-
-def _check_plain_compose(stack: Stack, cluster: ClusterState) -> bool:
-    """Refuse a project that has containers under Compose, and return whether it has.
-
-    Stopped containers count too, because their restart policy can start them after a reboot.
-    """
-    names = []
-    for container in cluster.containers:
-        labels = container.labels
-        # The project's label alone proves nothing: images that Compose has built carry it.
-        if labels.get(PROJECT_LABEL) == stack.name and "com.docker.compose.config-hash" in labels:
-            names.append(container.name)
-    if names:
-        stack.report.refuse(
-            f"project {stack.name} already exists under plain Compose ({listed(names)}): run"
-            f" 'docker compose -p {stack.name} down' without --volumes on the manager, and deploy"
-            " again. Its named volumes are then reused; copy any data out of anonymous volumes"
-            " first"
-        )
-    return bool(names)
 
 
 def _replace_orphans(stack: Stack, cluster: ClusterState) -> None:

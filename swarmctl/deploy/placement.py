@@ -141,12 +141,15 @@ def _is_spread(project: Project, group: list[StackService]) -> bool:
 
 
 def _choose_adopted(cluster: ClusterState, group: list[StackService]) -> _Choice | None:
-    """Choose this node for services that adopt volumes from Compose, until that is their home."""
+    """Choose this node for services that adopt volumes from Compose, until they have run."""
     here = {cluster.node_id}
     for service in group:
         homes = cluster.homes.get(service.name)
-        is_job_here = is_job(service.spec) and homes == here  # Removing its pin would run it again.
-        if (not homes or is_job_here) and has_adopted_volumes(service.spec, cluster):
+        if is_job(service.spec):  # Removing its pin would run it again.
+            is_due = not homes or homes == here
+        else:  # It gets no home if its new image has no use for the volumes.
+            is_due = not homes and not cluster.running_on(service.name)
+        if is_due and has_adopted_volumes(service.spec, cluster):
             reason = f"{service.key} has anonymous volumes from Compose"
             return _Choice(here, reason, is_for_start=not is_job(service.spec))
     return None

@@ -156,10 +156,7 @@ def test_a_project_moves_from_compose_and_is_updated(hosts, tmp_path):
         return sorted(hosts.docker("m1", "stack", "ps", "-q", "shop").split())
 
     run(hosts, tmp_path, "docker-compose up migrate")
-    assert "docker compose -p shop down" in run(hosts, tmp_path, "swarm deploy", status=1)
-    run(hosts, tmp_path, "docker-compose -p shop down")
-
-    assert "shop is deployed" in run(hosts, tmp_path, "swarm deploy")
+    assert "shop is deployed" in run(hosts, tmp_path, "swarm deploy --yes")
     expect_page("text", "$1 {{.Name}}\n")
     expect_page("data/runs", "run\n" * 2)
     public = f"http://{hosts.lab.state.require('m1').address}:8088/text"

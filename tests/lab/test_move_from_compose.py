@@ -124,6 +124,10 @@ def test_an_interrupted_move_is_undone_even_by_a_later_command(sh):
     sh(f"{{ {HANG} & }} && {BEGUN}; kill $!; wait $!", status=130)
     expect_compose(sh, before)
 
+    closed = sh("swarm deploy --yes 2>&1 | sed '/release 1/q'")
+    assert "container broken-db-1: stopping" in closed
+    expect_compose(sh, before)
+
     sh(f"{{ {HANG} & }} && {BEGUN}; kill -KILL $!")
     assert set(sh(STATE).split()).isdisjoint({"running", "always"})
     sh("swarm service rm broken_check")

@@ -3,6 +3,7 @@
 Start reading at ``command``. The translation and the plan are in :mod:`swarmctl.deploy`.
 ``deployment`` reads a project, and ``rollback`` an earlier release. Both hand a stack to
 ``change``, which carries it out under the project's ``lock``, and has ``release`` record it.
+For a project that plain Compose runs, ``move`` stops its ``old_containers`` around that change.
 
 Before the command changes anything, ``validation`` sends the planned objects to the leader.
 :mod:`manager.rpc.plans` applies them with the same functions as real requests, in a transaction

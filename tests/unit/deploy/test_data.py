@@ -114,16 +114,7 @@ def test_a_renamed_service_waits_for_the_old_one(database, resolve, cluster, dep
     assert placements(translate(project, replace(running, tasks=[]))) == {"store": ("m2", True)}
 
 
-@pytest.mark.parametrize(
-    ("project", "state", "advice"),
-    [
-        ("shop", "running", "docker compose -p shop down"),
-        ("shop", "exited", "docker compose -p shop down"),
-        ("other", "running", "docker stop old"),
-    ],
-)
-def test_a_container_on_the_volume_is_an_error(database, cluster, project, state, advice):
-    labels = {"com.docker.compose.project": project, "com.docker.compose.config-hash": "1"}
-    container = Container("old", labels, is_running=state == "running", written=["shop_data"])
+def test_a_container_on_the_volume_is_an_error(database, cluster):
+    container = Container("old", {}, is_running=True, written=["shop_data"])
     (error,) = translate(database, replace(cluster, containers=[container])).report.errors
-    assert advice in error
+    assert "docker stop old" in error

@@ -123,13 +123,16 @@ def test_each_replica_adopts_its_own_volumes(resolve, cluster, container, settin
     assert {name: link.volume for name, link in move.links.items()} == expected
 
 
-def test_a_service_starts_with_its_adopted_volumes_until_it_has_a_home(resolve, cluster, container):
+def test_a_service_is_pinned_to_its_adopted_volumes_until_it_has_run(
+    resolve, cluster, container, deployed
+):
     project = resolve("{services: {db: {image: db, scale: 2}, web: {image: web}}}")
     move, stack = planned(project, cluster, container(mounts={"/db": A}), container("web"))
     assert [service.first_node for service in stack.services.values()] == ["m1", ""]
     at_home = replace(move.after_stop(), homes={"shop_db": {"m2"}})
-    spec = translate(project, at_home).services["shop_db"].spec
-    assert not spec.task.placement.constraints
+    running = replace(deployed(stack), volumes=at_home.volumes, homes={})
+    for later in (at_home, running):
+        assert not translate(project, later).services["shop_db"].spec.task.placement.constraints
 
 
 def test_a_job_keeps_its_pin(resolve, cluster, container):

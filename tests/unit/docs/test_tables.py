@@ -101,7 +101,7 @@ def test_waits_of_rollout_reports():
 
 
 def test_actions_of_a_plan():
-    assert listed("reference/compose.md", "The plan") == {*Action, "remove", "note"}
+    assert listed("reference/compose.md", "The plan") == {*Action, "remove", "replace", "note"}
 
 
 def test_placement_messages():
