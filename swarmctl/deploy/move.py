@@ -93,7 +93,7 @@ class Move:
         return names & self.cluster.homes.keys() - self.cluster.services.keys()
 
     def after_stop(self) -> ClusterState:
-        """Return the cluster without Compose's containers and networks, and with the links."""
+        """Return the cluster with the containers stopped, their networks gone, and the links."""
         cluster = self.cluster
         if not self.is_needed:
             return cluster
@@ -112,10 +112,14 @@ class Move:
             name: self.project.labels_of({}) | {ADOPTED_LABEL: link.volume}
             for name, link in self.links.items()
         }
+        containers = [
+            item._replace(is_running=False) if item.name in names else item
+            for item in cluster.containers
+        ]
         former = self.former_homes
         return replace(
             cluster,
-            containers=[item for item in cluster.containers if item.name not in names],
+            containers=containers,
             local_networks=[name for name in cluster.local_networks if name not in self.networks],
             volumes={**cluster.volumes, **links},
             inventories=inventories,

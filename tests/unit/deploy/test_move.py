@@ -150,6 +150,7 @@ def test_the_home_of_an_earlier_deployment_does_not_count(resolve, cluster, cont
         cluster, volumes={"shop_data": {}}, inventories={"m2": copy}, homes={"shop_db": {"m2"}}
     )
     move, stack = planned(resolve(NAMED), cluster, container(mounts={"/data": "shop_data"}))
+    assert stack.report.errors == []
     assert (stack.services["shop_db"].first_node, move.former_homes) == ("m1", {"shop_db"})
 
 
