@@ -21,7 +21,8 @@ from agent.engines.host import HostEngine
 from agent.engines.inspections import Inspections
 from agent.networks import NetworksGate
 from swarm.docker.client import EngineError
-from swarm.docker.compose_writers import check_compose_container, is_from_compose
+from swarm.docker.compose_labels import compose_project
+from swarm.docker.compose_writers import check_compose_container
 from swarm.docker.containers import endpoints_of
 from swarm.docker.host_storage import query
 from swarm.errors import InvalidArgumentError, SwarmError, UnavailableError
@@ -68,7 +69,7 @@ class StandaloneContainers:
             return container
         if container is None:  # A busy engine must not let a second writer pass.
             container = await self._docker.joining(docker_network, endpoint_id, CHECK_SECONDS)
-        if container is not None and is_from_compose(container.labels):
+        if container is not None and compose_project(container.labels):
             with contextlib.suppress(TimeoutError, UnavailableError, EngineError):
                 async with asyncio.timeout(CHECK_SECONDS):
                     await check_compose_container(partial(query, self._docker.api), container.id)

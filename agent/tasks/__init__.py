@@ -25,6 +25,7 @@ Start with ``lifecycle``. Its steps are in ``starting``, ``resuming``, ``serving
 - ``silence``: decides what a silent engine means for a task, from the facts of ``silence_watch``.
 - ``outage``: tells the managers when the engine has been down for long.
 - ``neighbours``, ``start_limiter``: which tasks wait for each other, and how many start at once.
+- ``other_writers``: keeps a task from starting beside another project's writer of its data.
 - ``restart``: keeps a task alive across ``docker restart``.
 - ``image_spec``: builds the engine's container configuration.
 - ``wiring``, ``podman_wiring``: connect the container to its networks.

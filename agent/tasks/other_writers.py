@@ -18,9 +18,9 @@ from typing import Any, Final, NamedTuple
 from agent.engines.adapter import Adapter
 from agent.tasks.host import ImageHost
 from agent.tasks.image_spec import node_description
-from swarm.contract import PROJECT_LABEL, STACK_LABEL, TASK_LABEL
+from swarm.contract import STACK_LABEL, TASK_LABEL
 from swarm.docker.client import EngineError
-from swarm.docker.compose_writers import is_from_compose
+from swarm.docker.compose_labels import compose_project
 from swarm.docker.containers import ListedContainer
 from swarm.docker.host_storage import (
     SERVICE_NAME_LABEL,
@@ -149,9 +149,8 @@ def _continues_sharing(
     task: Task, writer: Writer, container: ListedContainer, last_run: float | None
 ) -> bool:
     """Return whether a task's service was writing beside a standalone container already."""
-    labels = labels_of(container)
     stack = identity_of(task)[1].get(STACK_LABEL)
-    if writer.since and is_from_compose(labels) and labels.get(PROJECT_LABEL) == stack:
+    if writer.since and stack and compose_project(labels_of(container)) == stack:
         return False  # It is a second copy of one of the project's services.
     if last_run is None:
         return not writer.since

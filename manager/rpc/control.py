@@ -26,7 +26,6 @@ from manager.cluster.requirements import needs_nothing_new, require_features
 from manager.cluster.service_status import count_tasks, desired_state_for_clients, is_up_to_date
 from manager.cluster.services import (
     remove_service,
-    roll_back_service,
 )
 from manager.cluster.tasks import delete_task, is_on_down_node, runtime_of
 from manager.cluster.versions import SeenVersion
@@ -43,7 +42,12 @@ from manager.rpc.requests import (
     retry_quorum_check,
 )
 from manager.rpc.secrets import FileCalls
-from manager.rpc.service_requests import apply_create, apply_update, read_service_spec
+from manager.rpc.service_requests import (
+    apply_create,
+    apply_rollback,
+    apply_update,
+    read_service_spec,
+)
 from manager.rpc.volume_options import VolumeOptions
 from manager.store import TableId, TooLargeError, Transaction, View
 from swarm.api import codec
@@ -215,7 +219,7 @@ class Control(FileCalls):
             service = tx.services.require(service_id)
             check_no_conflict(service, version)
             if spec is None:
-                roll_back_service(tx, service)
+                apply_rollback(tx, service)
             else:
                 apply_update(tx, service, spec, keeps_previous=request.keeps_previous)
 

@@ -112,6 +112,9 @@ class SlotReporter:
             elif task.status.err:  # This is the output of a failing health check.
                 text = f"waiting for a health check: {task.status.err.splitlines()[-1]}"
             return SlotPhase.STARTING, RolloutWait(WaitCause.HEALTH, text, node_id=task.node_id)
+        if task.status.state is TaskState.PREPARING and task.status.err:  # such as another writer
+            wait = RolloutWait(WaitCause.VOLUME, task.status.err, node_id=task.node_id)
+            return SlotPhase.STARTING, wait
         # While a node downloads an image, the message has its progress.
         progress = task.status.message if task.status.state is TaskState.PREPARING else ""
         wait = RolloutWait(WaitCause.IMAGE, progress or "preparing", node_id=task.node_id)

@@ -7,10 +7,10 @@ a second time. The Docker API socket and the network driver both ask this module
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from typing import Final
 
 from swarm.contract import PROJECT_LABEL, STACK_LABEL
+from swarm.docker.compose_labels import compose_project
 from swarm.docker.containers import ListedContainer
 from swarm.docker.host_storage import (
     SERVICE_NAME_LABEL,
@@ -25,9 +25,6 @@ from swarm.errors import PreconditionError
 from swarm.settings.shared_mounts import GUARDED_LABEL
 from swarm.storage import sharing_advice
 
-CONFIG_LABEL: Final = "com.docker.compose.config-hash"
-"""A label that only Compose's containers have. Images that it has built name the project, too."""
-
 _REPLACE_LABEL: Final = "com.docker.compose.replace"
 """Label of a container that Compose has created in place of an earlier one."""
 
@@ -37,22 +34,19 @@ USE_SWARM: Final = (
 )
 
 
-def is_from_compose(labels: Mapping[str, str]) -> bool:
-    return CONFIG_LABEL in labels
-
-
 async def check_compose_container(get: Get, container_id: str) -> None:
     """Check a container that is about to start. This inspects none, so it never waits for one.
 
     Raises:
         PreconditionError: it is from Compose, and would be a second writer.
     """
-    filters = json.dumps({"id": [container_id], "label": [CONFIG_LABEL]})
+    filters = json.dumps({"id": [container_id], "label": [PROJECT_LABEL]})
     found = await get("/containers/json", all="1", filters=filters)
     if not found:
         return
     container = found[0]
-    if container["State"] == "running" or not any(unshared_mounts_of(container)):
+    project = compose_project(labels_of(container))
+    if not project or container["State"] == "running" or not any(unshared_mounts_of(container)):
         return
     tasks = await get("/containers/json", filters=json.dumps({"label": [SERVICE_NAME_LABEL]}))
     tasks = [task for task in tasks or () if any(unshared_mounts_of(task))]
@@ -69,7 +63,6 @@ async def check_compose_container(get: Get, container_id: str) -> None:
             f"{name_of(container)} would be a second writer of {storage.source}, to which service"
             f" {labels[SERVICE_NAME_LABEL]} writes"
         )
-        project = labels_of(container).get(PROJECT_LABEL)
         if labels.get(STACK_LABEL) == project:
             raise PreconditionError(f"{problem}: {project} is deployed, so {USE_SWARM}")
         if GUARDED_LABEL in labels or not _has_run_before(container):

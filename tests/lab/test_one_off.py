@@ -47,6 +47,14 @@ networks: {default: {attachable: true, labels: {overswarm.policy: enforce}}}
 volumes: {data: {}}
 secrets: {password: {file: password}}
 """
+BESIDE = """
+services:
+  writer: {image: busybox, volumes: ["data:/data"]}
+  reader: {image: busybox, volumes: ["data:/data:ro"]}
+  sharer: {image: busybox, volumes: ["data:/data"], labels: [overswarm.shared-mounts=/data]}
+networks: {default: {name: shop_default, external: true}}
+volumes: {data: {name: shop_data, external: true}}
+"""
 BARE = 'FROM scratch\nCOPY echo /\nENTRYPOINT ["/echo", "no shell:"]\n'
 DATA = "/var/lib/postgresql/data"
 SECONDS = 120
@@ -228,6 +236,56 @@ def test_compose_starts_no_second_writer(site):
     assert "would be a second writer of shop_data, to which service shop_db writes" in said
     assert "'swarm compose run' instead of" in said
     assert not site.shell("docker ps -aq --filter name=shop-db", **place).stdout
+
+
+def test_the_network_driver_refuses_compose_too(site, tmp_path):
+    host = site.node_of("shop_db")
+    (tmp_path / "compose.yaml").write_text(BESIDE)
+    engine = f"DOCKER_HOST=unix://{site.hosts.engines[host].socket}"
+    run = f"{engine} docker-compose -p beside run --rm -T"
+    said = site.shell(f"! {run} writer true 2>&1", host=host, directory=tmp_path).stdout
+    assert "overswarm: beside-writer-run-" in said
+    assert "overswarm.shared-mounts=/data" in said
+    for service in "reader", "sharer":
+        site.shell(f"{run} {service} ls /data/writers", host=host, directory=tmp_path)
+
+
+def test_a_node_sees_links_and_containers(site, tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "link").symlink_to("data")
+    create = (
+        "docker service create -d --no-resolve-image --constraint node.hostname==m1"
+        " --restart-delay 1s --stop-signal KILL --name {} --mount type=bind,src={},dst=/data"
+        " busybox sleep 900"
+    )
+    beside = (
+        f"docker run -d --stop-signal KILL -v {tmp_path}/link:/files --name {{}} busybox sleep 900"
+    )
+
+    def await_task(name, text):
+        words = ("service", "ps", "--no-trunc", "--format={{.CurrentState}} {{.Error}}", name)
+        eventually(lambda: site.hosts.docker("m1", *words), lambda lines: text in lines)
+
+    try:
+        site.shell(beside.format("early"))
+        site.shell(create.format("first", tmp_path / "data"))
+        await_task("first", "to which container early writes: run 'docker stop early' on m1")
+        site.shell("docker stop early")
+        await_task("first", "Running")
+
+        site.shell(create.format("second", tmp_path / "link"))
+        await_task("second", "to which service first writes")
+        site.shell("swarm service update -d --label-add overswarm.shared-mounts=/data second")
+        await_task("second", "Running")
+
+        # A container that has been running beside the service does not keep it from restarting.
+        old = site.shell("docker ps -q --filter name=first").stdout
+        site.shell(f"{beside.format('sidecar')}; sleep 1")  # Engines list whole seconds.
+        site.shell(f"docker kill {old}")
+        new = "docker ps -q --filter name=first"
+        eventually(lambda: site.shell(new).stdout, lambda found: found not in {"", old})
+    finally:
+        site.shell("docker service rm first second; docker rm -f early sidecar || true")
 
 
 @pytest.mark.release

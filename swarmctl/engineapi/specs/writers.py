@@ -6,8 +6,8 @@ import contextlib
 import re
 from typing import Final
 
-from swarm.contract import PROJECT_LABEL
-from swarm.docker.compose_writers import USE_SWARM, check_compose_container, is_from_compose
+from swarm.docker.compose_labels import compose_project
+from swarm.docker.compose_writers import USE_SWARM, check_compose_container
 from swarm.docker.convert import Json, fields
 from swarm.errors import PreconditionError, SwarmError
 from swarmctl.engineapi.errors import RefusedError
@@ -20,16 +20,16 @@ _START: Final = re.compile(r"/containers/([0-9a-f]{64})/start")
 """How Compose starts a container that exists already."""
 
 
-def _compose_labels(body: Json) -> Json:
-    """Return the labels in a request that creates a container, if it is from Compose."""
+def _project_of(body: Json) -> str:
+    """Return the project of a container that is to be created, or "" if it is not from Compose."""
     labels = fields(body).get("labels")
-    return labels if isinstance(labels, dict) and is_from_compose(labels) else {}
+    return compose_project(labels) if isinstance(labels, dict) else ""
 
 
 def one_off_advice(body: Json) -> str:
     """Return what to do instead of creating this container, or "" if it is not from Compose."""
-    labels = _compose_labels(body)
-    return f"If {labels.get(PROJECT_LABEL)} is deployed on the swarm, {USE_SWARM}" if labels else ""
+    project = _project_of(body)
+    return f"If {project} is deployed on the swarm, {USE_SWARM}" if project else ""
 
 
 async def check_created(call: Call, body: Json, container_id: str) -> None:
@@ -37,7 +37,7 @@ async def check_created(call: Call, body: Json, container_id: str) -> None:
 
     Only the engine knows all of its mounts, such as those of ``volumes_from``.
     """
-    if not _compose_labels(body):
+    if not _project_of(body):
         return
     try:
         await check_compose_container(call.engine.get, container_id)
