@@ -422,7 +422,7 @@ class TaskVolumes:
     """What a node knows about the volumes of a task's container. See ``types.proto``."""
 
     has_local: bool = False
-    has_anonymous: bool = False
+    anonymous_paths: tuple[str, ...] = ()
     awaits_predecessor: bool = False
 
 
@@ -890,13 +890,15 @@ class Task:
 class SlotHome:
     """The node to which a replica of a sticky service is pinned, because its data is there.
 
-    ``node_id`` is empty if the slot was released.
+    ``node_id`` is empty if the slot was released. At ``anonymous_paths``, the slot has replica
+    volumes that its service's spec does not list.
     """
 
     service: str = ""
     slot: int = 0
     node_id: str = ""
     hostname: str = ""
+    anonymous_paths: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -28,6 +28,7 @@ Start with ``lifecycle``. Its steps are in ``starting``, ``resuming``, ``serving
 - ``other_writers``: keeps a task from starting beside another project's writer of its data.
 - ``restart``: keeps a task alive across ``docker restart``.
 - ``image_spec``: builds the engine's container configuration.
+- ``anonymous_volumes``: passes a replica's anonymous volumes on from its ``predecessors``.
 - ``wiring``, ``podman_wiring``: connect the container to its networks.
 - ``kept_files``: passes a container's files on after a stop or in a restart.
 - ``secrets``: writes secrets and configs to files.

@@ -150,7 +150,7 @@ class AnonymousVolumes:
                 awaits_predecessor |= await has_files(engine, container_id, target)
         return TaskVolumes(
             has_local=await _has_local_volume(engine, spec.mounts),
-            has_anonymous=bool(self._targets),
+            anonymous_paths=tuple(sorted(self._targets)),
             awaits_predecessor=awaits_predecessor,
         )
 
@@ -165,7 +165,7 @@ class AnonymousVolumes:
         mounts = [mount for mount in spec.mounts if drivers.get(mount.source, "local") == "local"]
         return TaskVolumes(
             has_local=await _has_local_volume(engine, mounts),
-            has_anonymous=self._passes_on and bool(_anonymous_volumes(container)),
+            anonymous_paths=tuple(sorted(_anonymous_volumes(container))) if self._passes_on else (),
         )
 
     async def preserve(self, engine: Adapter, container: Mapping[str, Any]) -> bool:

@@ -84,13 +84,21 @@ def admit(tx: Transaction, service: Service) -> None:
             tx.update(replace(cluster, slot_homes=homes))
 
 
-def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str | None]) -> None:
+def set_homes(
+    tx: Transaction,
+    service: Service,
+    node_ids: Mapping[int, str | None],
+    anonymous_paths: Mapping[int, tuple[str, ...]] | None = None,
+) -> None:
     """Store the home nodes of a service's slots.
 
-    An empty node ID releases the slot. None deletes its home, because it has no local data.
+    An empty node ID releases the slot. None deletes its home, because it has no local data. A slot
+    that ``anonymous_paths`` lacks keeps the paths that it has.
     """
     cluster = tx.clusters.only()
     name = service.spec.annotations.name
+    paths = {old.slot: old.anonymous_paths for old in cluster.slot_homes if old.service == name}
+    paths.update(anonymous_paths or {})
     homes = [old for old in cluster.slot_homes if old.service != name or old.slot not in node_ids]
     unused = (home for home in homes if not _is_in_use(tx, home))
     excess = max(len(homes) + len(node_ids) - MAX_HOMES, 0)
@@ -101,7 +109,8 @@ def set_homes(tx: Transaction, service: Service, node_ids: Mapping[int, str | No
             continue
         node = tx.nodes.get(node_id)
         hostname = name_of(node)[:64] if node else ""
-        homes.append(SlotHome(service=name, slot=slot, node_id=node_id, hostname=hostname))
+        home = SlotHome(service=name, slot=slot, node_id=node_id, hostname=hostname)
+        homes.append(replace(home, anonymous_paths=paths.get(slot, ())))
     tx.update(replace(cluster, slot_homes=tuple(homes)))
 
 

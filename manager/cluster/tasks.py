@@ -197,7 +197,7 @@ def has_started(task: Task) -> bool:
 
 def has_anonymous_volumes(task: Task) -> bool:
     """Return whether a task's node has volumes that pass only to a successor on that node."""
-    return task.status.volumes is not None and task.status.volumes.has_anonymous
+    return task.status.volumes is not None and bool(task.status.volumes.anonymous_paths)
 
 
 def status_time(task: Task) -> int:

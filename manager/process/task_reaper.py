@@ -245,7 +245,7 @@ def _has_data(task: Task, tasks: list[Task]) -> bool:
 
 def _has_volumes(task: Task) -> bool:
     volumes = task.status.volumes
-    return volumes is not None and (volumes.has_anonymous or volumes.has_local)
+    return volumes is not None and (volumes.has_local or bool(volumes.anonymous_paths))
 
 
 def _is_unhandled(task: Task, tasks: list[Task]) -> bool:

@@ -118,7 +118,8 @@ def write_slots(
                 new = replace(new, error=f"no suitable node ({reason})")
         _write_pending(tx, _pending(tx, service, slot, new, task_id, hides_node=hides_nodes))
     if new_homes:
-        set_homes(tx, service, new_homes)
+        paths = {slot.key.number: slot.anonymous_paths for slot in slots}
+        set_homes(tx, service, new_homes, paths)
     return outcome
 
 

@@ -23,7 +23,7 @@ from manager.scheduler.restarts import has_run_to_end
 from manager.store import View
 from swarm.model import GenericResource, Service, SlotHome, SlotState, Task, TaskState, UpdateState
 from swarm.reports.rollout import RolloutWait
-from swarm.settings.local_data import holds_data, is_labelled_sticky
+from swarm.settings.local_data import holds_data, is_labelled_sticky, replica_paths
 
 EMPTY_STATE: Final = SlotState()
 
@@ -70,6 +70,7 @@ class Slot:
         changes: planned versions of existing tasks, by ID.
         new: the task that needs a node, if any.
         home: the node that has the data of a sticky slot. Empty if the slot may run anywhere.
+        anonymous_paths: what a new home says about the replica volumes there.
         stored_home: the home recorded in the store, if any.
         has_new_home: a task has shown where the data is, or that there is none, so ``home`` must
             now be stored.
@@ -78,6 +79,7 @@ class Slot:
     __slots__ = (
         "_current",
         "_is_restarting",
+        "anonymous_paths",
         "changes",
         "has_new_home",
         "head",
@@ -106,6 +108,7 @@ class Slot:
         self.is_stranded = False
         self.home = self.move_to = ""
         self.stored_home: SlotHome | None = None
+        self.anonymous_paths: tuple[str, ...] = ()
         self.is_outdated = self.is_backing_off = self.has_new_home = False
         self.state = EMPTY_STATE
         self._is_restarting = False
@@ -149,8 +152,8 @@ class Slot:
         is_labelled = is_labelled_sticky(service.spec)
         started = [task for task in self.tasks if has_started(task)]
         if stored is not None and stored.node_id:
-            self.has_new_home = not is_labelled and self._has_no_data(service, stored, started)
-            self.home = "" if self.has_new_home else stored.node_id
+            self.home = stored.node_id
+            self._review_home(service, stored, max(started, key=_evidence_of_data, default=None))
             return
         if stored is not None:  # The other tasks were stopped when the slot's home was released.
             started = list(filter(is_active, started))
@@ -160,6 +163,7 @@ class Slot:
         if best is not None:
             self.home = best.node_id
             self.has_new_home = has_run(best)
+            self.anonymous_paths = replica_paths(service.spec, best)
 
     def _task_with_data(self, service: Service, last: Task, started: list[Task]) -> Task | None:
         """Return the last task if it has data, or the one to whose data a rollback returns."""
@@ -171,12 +175,16 @@ class Slot:
         best = max(restored, key=_evidence_of_data, default=None)
         return best if best is not None and holds_data(service.spec, best) else None
 
-    def _has_no_data(self, service: Service, home: SlotHome, started: list[Task]) -> bool:
-        """Return whether a slot's home has reported that the current spec stores nothing there."""
-        last = max(started, key=_evidence_of_data, default=None)
+    def _review_home(self, service: Service, home: SlotHome, last: Task | None) -> None:
+        """Correct a stored home by what its node has reported about the current spec's task."""
         if last is None or last.status.volumes is None or last.node_id != home.node_id:
-            return False
-        return has_run(last) and last in self._current and not holds_data(service.spec, last)
+            return
+        if not has_run(last) or last not in self._current:
+            return
+        if not (is_labelled_sticky(service.spec) or holds_data(service.spec, last)):
+            self.home = ""
+        self.anonymous_paths = replica_paths(service.spec, last)
+        self.has_new_home = not self.home or self.anonymous_paths != home.anonymous_paths
 
     @property
     def has_changed(self) -> bool:

@@ -33,6 +33,7 @@ from manager.scheduler.restarts import (
 from manager.scheduler.slots import Slot
 from swarm.features import Feature
 from swarm.model import Node, SlotState, Task, TaskState
+from swarm.settings.local_data import holds_data
 from swarm.specs import restart_policy_of
 from swarm.util.durations import SECOND
 
@@ -184,7 +185,7 @@ class Upkeep:
                 if replaces and (slot.is_outdated or self._would_start_too_early(slot, head)):
                     self._replace(slot, head, slot.state)
                 return
-            is_at_home = slot.home in {"", head.node_id}
+            is_at_home = slot.home in {"", head.node_id} or self._awaits_rollback(slot, head)
             if self._residency.must_leave(head):
                 slot.state = replace(slot.state, evicted_task=head.id)
             elif is_at_home and not self._residency.is_lost(head):
@@ -192,6 +193,12 @@ class Upkeep:
                     self._end_return_grace(slot, head)
                 return
         self._end_head(slot, head, replaces=replaces)
+
+    def _awaits_rollback(self, slot: Slot, head: Task) -> bool:
+        """Return whether a task without data serves until a rollback brings its slot home."""
+        if not slot.is_outdated or self._context.is_labelled_sticky:
+            return False
+        return not holds_data(self._service.spec, head)
 
     def _would_start_too_early(self, slot: Slot, head: Task) -> bool:
         """Return whether a task must wait for a kept one, but was created under start-first."""

@@ -148,7 +148,7 @@ LABELS: Final = (
         parse=parse_boolean,
         change=Change.AT_ONCE,
         values="boolean",
-        meaning="keeps each slot on the node that has its data; `false` lets it move",
+        meaning="keeps each slot on its node, as a local volume does; `false` lets it move",
         for_scheduler=True,
     ),
     Label(

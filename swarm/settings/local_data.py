@@ -57,9 +57,9 @@ def may_have_homes(spec: ServiceSpec) -> bool:
 
 def holds_data(spec: ServiceSpec, task: Task) -> bool:
     """Return whether a task has local data that its service still needs under ``spec``."""
-    reported = task.status.volumes
-    if reported is not None and reported.has_anonymous and _keeps_anonymous_volumes(spec):
+    if replica_paths(spec, task):
         return True
+    reported = task.status.volumes
     if reported is None:
         volumes = local_volumes(task.spec)
     else:
@@ -68,6 +68,12 @@ def holds_data(spec: ServiceSpec, task: Task) -> bool:
     return bool(volumes) and bool(
         local_volumes(spec.task) or volumes & _named_volumes(spec.task).keys()
     )
+
+
+def replica_paths(spec: ServiceSpec, task: Task) -> tuple[str, ...]:
+    """Return the paths at which a task's node has given it replica volumes."""
+    reported = task.status.volumes
+    return reported.anonymous_paths if reported and _keeps_anonymous_volumes(spec) else ()
 
 
 def local_volumes(task: TaskSpec) -> set[str]:
