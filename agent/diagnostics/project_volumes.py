@@ -11,7 +11,9 @@ from urllib.parse import quote
 import structlog
 
 from agent.engines.host import EnginePhase, HostEngine
+from agent.engines.volumes import find_volume
 from swarm.contract import TASK_LABEL
+from swarm.docker.replica_volumes import adopted_by
 from swarm.errors import SwarmError
 from swarm.reports.volumes import (
     ProjectVolume,
@@ -70,23 +72,28 @@ async def _remove(engine: HostEngine, volume: ProjectVolume, project: str, deadl
         return "it is shared storage"
     if volume.project not in {"", project}:
         return f"it belongs to project {volume.project}"
-    users = await _users(engine, volume.name)
+    adapter = await engine.require()
+    adopted = adopted_by(await find_volume(adapter, volume.name) or {})
+    names = [name for name in (adopted, volume.name) if name]  # A link goes last.
+    users = await _users(engine, names)
     while any(map(_is_ended_task, users)) and asyncio.get_running_loop().time() < deadline:
         await asyncio.sleep(0.2)
-        users = await _users(engine, volume.name)
+        users = await _users(engine, names)
     for container in users:
         is_left_over = container["State"] in _STOPPED and _project_of(container) == project
         if not is_left_over:
             return f"container {container['Names'][0].removeprefix('/')} uses it"
     for container in users:
         await engine.call("DELETE", f"/containers/{container['Id']}")
-    await engine.call("DELETE", f"/volumes/{quote(volume.name, safe='')}")
+    for name in names:
+        if await find_volume(adapter, name) is not None:
+            await engine.call("DELETE", f"/volumes/{quote(name, safe='')}")
     log.info("volume.removed", volume=volume.name, project=project)
     return ""
 
 
-async def _users(engine: HostEngine, name: str) -> list[Any]:
-    query = {"all": "1", "filters": json.dumps({"volume": [name]})}
+async def _users(engine: HostEngine, names: list[str]) -> list[Any]:
+    query = {"all": "1", "filters": json.dumps({"volume": names})}
     return await engine.call("GET", "/containers/json", query=query) or []
 
 

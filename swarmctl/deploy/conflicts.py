@@ -13,7 +13,7 @@ from swarm.settings.policy import STACK_LABEL
 from swarm.settings.shared_mounts import is_shared
 from swarm.storage import sharing_advice, storage_of
 from swarm.util.ip import IPAddress
-from swarmctl.deploy.data import local_data
+from swarmctl.deploy.data import has_image_data, local_data
 from swarmctl.deploy.external_volumes import check_external_volumes
 from swarmctl.deploy.files import KINDS
 from swarmctl.deploy.model import ClusterState, FileName, Project, Report, Stack, StackService
@@ -202,7 +202,10 @@ def _check_constraints(service: StackService, cluster: ClusterState, report: Rep
     elif (
         excluded_homes
         and not service.new_home
-        and boolean_of(labels_of(service.spec), STICKY_LABEL)
+        and (
+            boolean_of(labels_of(service.spec), STICKY_LABEL)
+            or has_image_data(service.spec, cluster)
+        )
     ):
         report.refuse(
             f"its data is on {listed(map(cluster.hostname, excluded_homes))}, which its constraints"

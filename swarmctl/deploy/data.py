@@ -29,6 +29,11 @@ def may_leave_data(spec: ServiceSpec) -> bool:
     return boolean_of(labels_of(spec), STICKY_LABEL) is False
 
 
+def has_image_data(spec: ServiceSpec, cluster: ClusterState) -> bool:
+    """Return whether a service's homes have data in volumes that only its image declares."""
+    return spec.annotations.name in cluster.with_replica_volumes and not may_leave_data(spec)
+
+
 def has_adopted_volumes(spec: ServiceSpec, cluster: ClusterState) -> bool:
     """Return whether this node has anonymous volumes from Compose that a service is to get."""
     if is_global(spec) or may_leave_data(spec):
@@ -63,6 +68,9 @@ def locate_data(
     volumes = named_volumes(*(service.spec for service in group))
     homes: set[str] = set()
     nodes: set[str] = set()
+    for service in group:
+        if has_image_data(service.spec, cluster):
+            nodes |= cluster.homes.get(service.name, set())
     for service in filter(lambda member: local_data(member.spec), group):
         own = cluster.homes.get(service.name, set())
         homes |= own

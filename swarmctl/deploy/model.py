@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
@@ -128,6 +128,7 @@ class ClusterState:
         counts: the numbers of tasks of the project's services, by name.
         rollouts: the scheduler's reports on the project's services, by name.
         tasks: the tasks of the project's services.
+        with_replica_volumes: the names of the services whose homes have their images' volumes.
         homes: the IDs of the nodes that have a sticky service's data, by the service's name.
         home_slots: the ID of each slot's home, likewise.
         networks: the swarm's networks, by name.
@@ -147,6 +148,7 @@ class ClusterState:
     rollouts: Mapping[str, RolloutReport] = field(default_factory=dict)
     tasks: Sequence[Task] = ()
     homes: Mapping[str, set[str]] = field(default_factory=dict)
+    with_replica_volumes: Collection[str] = ()
     home_slots: Mapping[str, Mapping[int, str]] = field(default_factory=dict)
     networks: Mapping[str, Network] = field(default_factory=dict)
     files: Mapping[FileName, Secret | Config] = field(default_factory=dict)

@@ -10,6 +10,8 @@ from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
+from swarm.docker.replica_volumes import replica_volume
+from swarm.model import SlotHome
 from swarm.reports.volumes import ProjectVolume
 from swarm.settings.local_data import is_local_data
 from swarm.settings.policy import STACK_LABEL
@@ -36,6 +38,7 @@ class VolumeChoice:
         file: its Compose file with all profiles, if one was selected.
         keys: the services of that file that the command selects, deployed or not.
         is_whole: whether the whole project is removed, and not only some services.
+        homes: the homes of all slots, which name the volumes that only images declare.
     """
 
     project: str
@@ -44,17 +47,18 @@ class VolumeChoice:
     file: Project | None
     keys: Collection[str] = ()
     is_whole: bool
+    homes: Collection[SlotHome] = ()
 
     @cached_property
     def names(self) -> set[str]:
         """The names of the volumes that the services mount, or that the file declares."""
-        names = {mount.source for mount in _volumes(self.removed)} | self._declared.keys()
+        names = self._in_use | self._declared.keys()
         return {name for name in names if "{{" not in name}
 
     @property
     def own_names(self) -> list[str]:
         """The volumes that would be removed wherever they exist, with ``*`` for a placeholder."""
-        names = {mount.source for mount in _volumes(self.removed)} | self._declared.keys()
+        names = self._in_use | self._declared.keys()
         volumes = (ProjectVolume(name=name, project=self.project) for name in names)
         own = (item.name for item in volumes if self.concerns(item) and not self.why_kept(item))
         return sorted({_PLACEHOLDER.sub("*", name) for name in own})
@@ -73,7 +77,7 @@ class VolumeChoice:
             return True
         # A name that only fits a placeholder may be anybody's.
         is_known = volume.project == self.project or volume.name in self.names
-        return is_known and bool(_mounting(self.removed, volume.name))
+        return is_known and _are_using(self.removed, volume.name)
 
     def why_kept(self, volume: ProjectVolume) -> str:
         """Return why a volume that :meth:`concerns` the project stays, or an empty string."""
@@ -88,7 +92,7 @@ class VolumeChoice:
         if volume.project not in {"", self.project}:
             return f"it belongs to project {volume.project}"
         for spec in self.others:
-            if _mounting([spec], volume.name):
+            if _are_using([spec], volume.name):
                 return f"service {spec.annotations.name} uses it"
         if self.file is None:
             return "" if volume.project else "the project has not created it"
@@ -123,7 +127,7 @@ class VolumeChoice:
         for name in with_homes:
             if spec := specs.get(name):
                 is_bound = any(map(_is_host_data, mounts_of(spec)))
-                if not (is_bound or any(_mounting([spec], volume) for volume in local)):
+                if not (is_bound or any(_are_using([spec], volume) for volume in local)):
                     names.add(name)
             elif self.is_whole and not local and self._was_service(name, longer):
                 names.add(name)
@@ -145,6 +149,16 @@ class VolumeChoice:
         return mount.volume_options.labels.get(STACK_LABEL) == self.project
 
     @cached_property
+    def _in_use(self) -> set[str]:
+        """The volumes of the removed services. The names may have placeholders."""
+        names = {mount.source for mount in _volumes(self.removed)}
+        removed = {spec.annotations.name for spec in self.removed}
+        for home in self.homes:
+            paths = home.anonymous_paths if home.service in removed else ()
+            names.update(replica_volume(home.service, path, home.slot) for path in paths)
+        return names
+
+    @cached_property
     def _declared(self) -> dict[str, bool]:
         """Whether each volume of the file is external, by its name."""
         volumes = (self.file.config.get("volumes") or {}) if self.file else {}
@@ -164,6 +178,14 @@ def _uses(file: Project, key: str, volume: str) -> bool:
 def _volumes(specs: Iterable[ServiceSpec]) -> list[Mount]:
     mounts = (mount for spec in specs for mount in mounts_of(spec))
     return [mount for mount in mounts if mount.type == specs_pb2.MOUNT_TYPE_VOLUME and mount.source]
+
+
+def _are_using(specs: Collection[ServiceSpec], volume: str) -> bool:
+    """Return whether some services may mount a volume, or have it as a replica volume."""
+    anonymous = _ANONYMOUS.fullmatch(volume)
+    if anonymous and any(spec.annotations.name == anonymous[1] for spec in specs):
+        return True
+    return bool(_mounting(specs, volume))
 
 
 def _mounting(specs: Iterable[ServiceSpec], volume: str) -> list[Mount]:

@@ -49,10 +49,10 @@ def replace(client: Client, lost: str, successor: str, force: bool) -> None:
     sources: set[str] = set()
     for service in moving:
         key = service.spec.annotations.name, old
-        slots = [home.slot for home in homes if (home.service, home.node_id) == key]
-        has_run = bool(slots) or not is_sticky(service.spec)
-        for slot in slots or [1]:
-            sources.update(data_of(service, slot, new, has_run=has_run))
+        own = [home for home in homes if (home.service, home.node_id) == key]
+        has_run = bool(own) or not is_sticky(service.spec)
+        for home in own or [SlotHome(slot=1)]:
+            sources.update(data_of(service, home, new, has_run=has_run))
     question = CheckMoveRequest(lost_node_id=old, node_id=new.id)
     objections = list(check_move(client, question).objections)
     remedies = [_remedy(moving, old, new)] if objections else []

@@ -75,6 +75,7 @@ class Removal:
             file=project.selected.file,
             keys=self._keys,
             is_whole=self._is_whole,
+            homes=project.client.cluster().slot_homes,
         )
         self._volumes = Volumes(project, choice)
         self._has_found = self._volumes.print()

@@ -74,6 +74,9 @@ def read_state(
         rollouts=services.result().rollouts,
         tasks=tasks.result().tasks,
         homes=homes,
+        with_replica_volumes={
+            home.service for home in cluster.result().slot_homes if home.anonymous_paths
+        },
         home_slots=home_slots,
         networks={item.spec.annotations.name: item for item in networks.result().networks},
         files=_files(secrets.result().secrets, configs.result().configs),

@@ -9,9 +9,10 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1.diagnostics_pb2 import AskRequest
 from swarm.client import Client
+from swarm.docker.replica_volumes import replica_volume
 from swarm.docker.task_templates import expand_container
 from swarm.errors import UnavailableError
-from swarm.model import Node, NodeDescription, Service, Task
+from swarm.model import Node, NodeDescription, Service, SlotHome, Task
 from swarm.reports.facts import Facts, InventoryFacts, InventoryQuestion, Question
 from swarm.settings.local_data import is_data, is_local_data
 from swarm.specs import mounts_of
@@ -26,8 +27,8 @@ class _Absent(NamedTuple):
     empty: set[str]
 
 
-def data_of(service: Service, slot: int, node: Node, *, has_run: bool = True) -> Iterator[str]:
-    """Yield the local volumes and host paths that a replica expects on a node.
+def data_of(service: Service, home: SlotHome, node: Node, *, has_run: bool = True) -> Iterator[str]:
+    """Yield the local volumes and host paths that the replica with ``home`` expects on a node.
 
     One that has never run has written nothing yet, and so needs only what it reads.
     """
@@ -38,7 +39,7 @@ def data_of(service: Service, slot: int, node: Node, *, has_run: bool = True) ->
         id="task",
         service_id=service.id,
         node_id=node.id,
-        slot=slot,
+        slot=home.slot,
         service_annotations=spec.annotations,
     )
     for mount in expand_container(container, task, node.description or NodeDescription()).mounts:
@@ -48,18 +49,20 @@ def data_of(service: Service, slot: int, node: Node, *, has_run: bool = True) ->
             yield options["device"]
         elif mount.type == specs_pb2.MOUNT_TYPE_BIND or is_local_data(mount):
             yield mount.source
+    for path in home.anonymous_paths:
+        yield replica_volume(home.service, path, home.slot)
 
 
 def data_to_bring(
-    client: Client, service: Service, slot: int, home: Node | None, node: Node
+    client: Client, service: Service, home: SlotHome, origin: Node | None, node: Node
 ) -> set[str]:
-    """Return what a replica needs on a node, except what holds no data at its present home."""
-    sources = list(data_of(service, slot, node))
-    if home is None:
+    """Return what a replica needs on a node, except what holds no data on its present one."""
+    sources = list(data_of(service, home, node))
+    if origin is None:
         return set(sources)
-    present = list(data_of(service, slot, home))
+    present = list(data_of(service, home, origin))
     try:
-        unused = set().union(*_find_absent(client, home, present))
+        unused = set().union(*_find_absent(client, origin, present))
     except UnavailableError:
         return set(sources)
     return {new for old, new in zip(present, sources, strict=True) if old not in unused}

@@ -118,7 +118,7 @@ def _data_objections(
         service = lookup("service", name, services, lambda it: (it.id, it.spec.annotations.name))
         home = homes.get((service.spec.annotations.name, slot)) if service else None
         if service and home and home.node_id != node_id:
-            sources |= data_to_bring(client, service, slot, nodes.get(home.node_id), nodes[node_id])
+            sources |= data_to_bring(client, service, home, nodes.get(home.node_id), nodes[node_id])
     return data_objections(client, nodes[node_id], sources)
 
 
