@@ -327,7 +327,8 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
         swarm.service("once", "--restart-condition", "none", command=["echo", "done"])
         # These end up with a spec that is older than their service's, and are free to move.
         pinned = {"store": "node.hostname==m2", "pair": "node.labels.zone==east"}
-        swarm.service("store", "--mount", "src=files,dst=/files", "--constraint", pinned["store"])
+        files = "--mount=type=bind,src=/tmp,dst=/files"
+        swarm.service("store", files, "--constraint", pinned["store"])
         swarm.service(
             "pair", "--replicas", "2", "--network", "shop_blue", "--constraint", pinned["pair"]
         )
@@ -421,7 +422,7 @@ def test_three_working_managers_are_migrated_to_the_end() -> None:
             files = swarm.digests("swarm.before-overswarm")
 
             refusal = swarm.migrate("m2", "--drain", status=1)
-            assert "store may start on another node, without its volume files" in refusal
+            assert "store may start on another node, without its files in /tmp" in refusal
             for host in hosts[1:]:
                 assert "on a manager: swarm node promote" in swarm.migrate(host)
                 assert host not in replaced(), "a new proxy on a worker would have no routes"

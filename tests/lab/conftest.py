@@ -21,8 +21,8 @@ def docker_cluster(shared_engines: DockerLab) -> DockerLab:
     """Manager m1 and worker w1, each with an engine and ``busybox``, and otherwise empty.
 
     A test may leave services, containers, networks, volumes, secrets and configs behind. Images,
-    events, flows and the homes of sticky replicas remain from earlier tests, so name images and
-    sticky services uniquely. A test that leaves a daemon or an engine stopped, or a setting of a
+    events and flows remain from earlier tests, so name images uniquely.
+    A test that leaves a daemon or an engine stopped, or a setting of a
     host or the swarm changed, needs a ``docker_lab`` of its own.
     """
     # Not after the test: only a failure before the teardown makes the next test get a new lab.

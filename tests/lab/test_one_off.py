@@ -338,8 +338,8 @@ def test_a_replica_returns_to_its_data_as_the_manual_describes(site):
 
     site.shell(
         "swarm service create --name stray --mount source=stray,target=/data --stop-signal KILL"
-        " --env 'NODE={{.Node.Hostname}}' --constraint node.hostname==w1 --image busybox"
-        " -- sh -c 'echo >/data/$NODE; exec sleep 1000'"
+        " --sticky=false --env 'NODE={{.Node.Hostname}}' --constraint node.hostname==w1"
+        " --image busybox -- sh -c 'echo >/data/$NODE; exec sleep 1000'"
     )
     eventually(files, ["w1"])
     site.shell("swarm service exec stray sh -c 'echo >/data/rows'")

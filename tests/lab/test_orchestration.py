@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -90,17 +89,11 @@ def test_a_replica_stays_with_its_data(hosts: DockerLab, tmp_path: Path) -> None
     deploy({})
     eventually(lambda: has_logged("starts=x"), True)
     set_availability(hosts, "m1", "active")
-    state_dir = hosts.lab.state.state_dir("m1")
-    report = hosts.lab.run("m1", "swarm", "doctor", f"--state-dir={state_dir}", "--format=json")
-    assert "service app_db writes to app_data on its node" in report.stdout
+    eventually(lambda: swarm(hosts, "service", "homes", "-q", "app_db"), "app_db.1\n")
 
     rehearsal = swarm(hosts, "node", "update", "--availability=drain", "--dry-run", "w1")
-    assert "app_db.1 move m1 it leaves app_data behind" in " ".join(rehearsal.split())
-    warning = set_availability(hosts, "w1", "drain")
-    eventually(lambda: running_on(hosts, "app_db"), ["m1"])
-    for command in re.findall("'swarm (.*?)'", warning):  # it must work even this late
-        swarm(hosts, *command.split())
-    assert "app_db stays sticky" in deploy({})
+    assert "app_db.1 wait its data is on this node" in " ".join(rehearsal.split())
+    wait_for_the_node()
     hosts.docker("m1", "service", "rm", "app_db")
     homes = swarm(hosts, "service", "homes", "--format={{.Name}} {{.Node}} {{.Status}}", "app_db")
     assert homes == "app_db.1 w1 node is drained; the service was removed\n"
@@ -111,19 +104,10 @@ def test_a_replica_stays_with_its_data(hosts: DockerLab, tmp_path: Path) -> None
     eventually(lambda: running_on(hosts, "app_db"), ["w1"])
 
     wait_for_the_node()
-    swarm(hosts, "service", "release", "app_db.1", "--to", "m1")
+    swarm(hosts, "service", "release", "app_db.1", "--to", "m1", "--force")
     eventually(lambda: running_on(hosts, "app_db"), ["m1"])
-    hosts.docker("m1", "service", "update", "-d", "--label-rm", "overswarm.sticky", "app_db")
-    assert swarm(hosts, "service", "homes", "-q") == ""
-    assert "app_db writes to app_data on its node" in set_availability(hosts, "m1", "drain")
-
-    swarm(hosts, "service", "update", "--sticky", "app_db")
-    eventually(lambda: swarm(hosts, "service", "homes", "-q"), "app_db.1\n")
-    swarm(hosts, "service", "rm", "app_db")
-    options = ("--name=app_db", "--image=busybox", "--mount=src=app_data,dst=/data")
-    assert "was sticky before it was removed" in swarm(hosts, "service", "create", *options)
-    adopt = ("service", "update", "--label-add=com.docker.stack.namespace=app", "app_db")
-    swarm(hosts, *adopt)  # for the clean-up
+    deploy({"overswarm.sticky": "false"})
+    assert swarm(hosts, "service", "homes", "-q", "app_db") == ""
 
 
 @pytest.mark.release

@@ -10,13 +10,14 @@ from docker.errors import APIError
 
 from support.docker.docker_clients import DockerLab
 from support.waiting import eventually
+from swarm.api.overswarm.v1.projects_pb2 import ForgetHomesRequest
 from swarm.contract import DOCKER_SOCKET
 
 BUILT_IN_NETWORKS = {"bridge", "host", "none", "ingress", "docker_gwbridge"}
 
 
 def reset(hosts: DockerLab, manager: str = "m1") -> None:
-    """Remove all services, containers, networks, volumes, secrets and configs."""
+    """Remove all services, containers, networks, volumes, secrets, configs and homes."""
     with ExitStack() as stack:
         clients = {}
         for host in hosts.engines:
@@ -33,6 +34,9 @@ def reset(hosts: DockerLab, manager: str = "m1") -> None:
             return list(found)
 
         eventually(remove_leftovers, [])
+    with hosts.lab.client(manager) as client:
+        with_homes = {home.service for home in client.cluster().slot_homes}
+        client.projects.ForgetHomes(ForgetHomesRequest(services=with_homes))
 
 
 def _of_swarm(client):

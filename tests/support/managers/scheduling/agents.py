@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from support.managers.scheduling.services import MS
+from support.managers.scheduling.services import MS, SHARED_VOLUME
 from swarm import model
 from swarm.model import ContainerStatus, Task, TaskState, TaskStatus
 
@@ -230,10 +230,27 @@ class Agents:
             if state is TaskState.FAILED:
                 reason = "RUN_FAILED" if task.id in self.started else "START_FAILED"
                 status = replace(status, reason=model.TaskReason[reason])
+        is_created = task.id in self.started or state is TaskState.READY
+        if worker is Worker.CURRENT and is_created and hasattr(status, "volumes"):
+            status = replace(status, volumes=self._volumes(task))
         if task.node_id in self.cut_off:
             self._unreported.setdefault(task.node_id, {})[task.id] = task, status
         else:
             self._send(task, status)
+
+    def _volumes(self, task):
+        revision = self._world.revision_of(task.spec)
+        slot = task.service_id, task.slot, task.node_id
+        is_taken = any(
+            other.runs and (other.task.service_id, other.task.slot, other.task.node_id) == slot
+            for other in self.containers.values()
+            if other.task.id != task.id
+        )
+        return model.TaskVolumes(
+            has_local=revision.volume not in {"", SHARED_VOLUME},
+            anonymous_paths=("/db",) if revision.anonymous else (),
+            awaits_predecessor=is_taken and revision.anonymous == "filled",
+        )
 
     def _send(self, task, status):
         def build(tx):

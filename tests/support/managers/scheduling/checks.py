@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from manager.cluster.homes import homes_of
 from manager.cluster.runtime_spec import files_of
 from support.managers.scheduling.agents import Worker
-from support.managers.scheduling.data import DataRules, is_sticky
+from support.managers.scheduling.data import DataRules, is_labelled_sticky, is_sticky
 from support.managers.scheduling.exits import ExitRules
 from support.managers.scheduling.files import FileRules
 from support.managers.scheduling.moves import RACE, MoveRules
@@ -440,7 +440,7 @@ class Checker:
         if service.job_status or any(it.status.state is RUNNING for it in others):
             return
         revision = self._world.revision_of(service.spec.task)
-        start_first = revision.start_first and not (revision.volume and is_sticky(service))
+        start_first = revision.start_first and not (revision.volume and is_labelled_sticky(service))
         starts = (
             self._running_since.get(it.id, 0)
             for it in self._tasks(service, slot)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from support.managers.scheduling.services import SHARED_VOLUME
 from swarm.contract import STICKY_LABEL
 from swarm.model import Cluster, Service, Task, TaskState
+from swarm.specs import container_of
 from swarm.util.durations import SECOND
 
 RUNNING = TaskState.RUNNING
@@ -11,8 +13,17 @@ NOTICE = 2 * SECOND
 """How long the scheduler may take to store a home: a round, or a retry after a lost answer."""
 
 
-def is_sticky(service):
+def is_labelled_sticky(service):
     return service.spec.annotations.labels.get(STICKY_LABEL) == "true"
+
+
+def is_sticky(service):
+    spec = service.spec
+    if STICKY_LABEL in spec.annotations.labels:
+        return is_labelled_sticky(service)
+    volumes = {mount.source for mount in container_of(spec.task).mounts} - {SHARED_VOLUME}
+    is_lasting = any("{{" not in name for name in volumes)
+    return bool(spec.replicated or spec.replicated_job) and is_lasting
 
 
 def host_of(node_id):
@@ -42,8 +53,9 @@ class DataRules:
         self._since = {}
         self._volumes = set()
         self._sticky = set()
+        self._labelled = set()
         self._protected = set()
-        """Tasks that were told to run while their service was sticky."""
+        """Tasks that were told to run while their service was labelled as sticky."""
         self._before_release = set()
 
     def released(self, view, service, number, node_id):
@@ -93,6 +105,9 @@ class DataRules:
             self._task_changed(old, new)
 
     def _service_changed(self, service, *, is_removed):
+        self._labelled.discard(service.id)
+        if is_labelled_sticky(service):
+            self._labelled.add(service.id)
         if is_removed or not is_sticky(service):
             self._sticky.discard(service.id)
             for slot in [slot for slot in self.hosts if slot[0] == service.spec.annotations.name]:
@@ -105,7 +120,8 @@ class DataRules:
 
     def _task_changed(self, old, task):
         if _may_run(task) and not _may_run(old):
-            self._protected.add(task.id)
+            if task.service_id in self._labelled:
+                self._protected.add(task.id)
             self._checker.counts["sticky tasks"] += 1
             host = self.hosts.get(_slot_of(task))
             is_home = host in {None, host_of(task.node_id)} or task.id in self._before_release
@@ -115,6 +131,8 @@ class DataRules:
     def _observe(self, task):
         """A slot that runs on several nodes has no one place that must be its home."""
         if not (_may_run(task) and task.status.state is RUNNING) or task.id in self._before_release:
+            return
+        if task.service_id not in self._labelled and not container_of(task.spec).mounts:
             return
         tasks = self._world.store.view.tasks.by_slot(task.service_id, task.slot)
         places = {other.node_id for other in tasks if _may_run(other)}

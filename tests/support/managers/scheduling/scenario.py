@@ -228,8 +228,8 @@ class User:
         """Run a database, usually sticky, through drains, rejoins and redeployments."""
         self._modes[name], self._volume = "replicated", "data"
         spec = self._spec(name, self._choice((1, 1, 2)), (), faulty=0.3)
-        sticky = self._choice(("true", "true", "true", "false"))
-        self._world.create(labelled(spec, {STICKY_LABEL: sticky}))
+        sticky = self._choice(("true", "true", None, "false"))
+        self._world.create(labelled(spec, {STICKY_LABEL: sticky} if sticky else {}))
         self._actions += (self._rejoin, self._redeploy, self._connection) * 3
         self._actions += (self._stick, self._availability, self._release, self._advice) * 2
 

@@ -19,6 +19,9 @@ from swarm.specs import container_of
 
 MS = 1_000_000
 
+SHARED_VOLUME = "shared"
+"""The nodes find that this volume is on shared storage, although no spec says so."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Revision:
@@ -48,6 +51,8 @@ class Revision:
     ratio: float = 0.0
     start_first: bool = False
     volume: str = ""
+    anonymous: str = ""
+    """The image declares a volume, which is ``empty`` or ``filled``."""
 
 
 def make_spec(name, mode="replicated", replicas=1, revision=None, constraints=()):
