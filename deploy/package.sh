@@ -105,6 +105,7 @@ add_shared_files() {
   for unit in docker.service containerd.service podman.service; do
     install -Dm644 deploy/systemd/engine.conf "$root/usr/lib/systemd/system/$unit.d/10-overswarm.conf"
   done
+  cat deploy/systemd/docker.conf >>"$root/usr/lib/systemd/system/docker.service.d/10-overswarm.conf"
   install -Dm644 deploy/systemd/system-slice.conf "$root/usr/lib/systemd/system/system.slice.d/10-overswarm.conf"
   install -Dm644 -t "$root/usr/lib/systemd/network" deploy/packaging/network/*.network
   install -Dm644 -t "$root/usr/lib/NetworkManager/conf.d" deploy/packaging/network/*.conf

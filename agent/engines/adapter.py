@@ -6,27 +6,34 @@ For Docker, see :mod:`agent.engines.docker`.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import re
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
 import structlog
 
 from agent.engines.detect import EngineVersion, Event
 from agent.engines.facts import data_paths
+from agent.engines.log_limits import LogConfig, limit_for_podman, podman_has_limit
 from agent.engines.userns import IdMap
 from agent.lifecycle.processes import readable
-from swarm.docker import sockets
+from swarm.docker import process, sockets
 from swarm.docker.client import Engine, EngineError
-from swarm.errors import PreconditionError, UnavailableError
+from swarm.errors import HostError, PreconditionError, UnavailableError
 from swarm.model import EngineDescription, NodeDescription
 from swarm.reports.problems import Problem
+from swarm.util.disk import on_disk
+
+T = TypeVar("T")
+
+PING_SECONDS: Final = 10.0
 
 PODMAN_PING: Final = 10.0
 IDLE_PODMAN_PING: Final = 300.0
@@ -110,6 +117,10 @@ class Adapter(ABC):
     async def describe(self) -> NodeDescription:
         """Return the engine's version, labels, plugins and generic resources."""
 
+    @abstractmethod
+    async def limit_log(self, wanted: LogConfig) -> LogConfig:
+        """Return a task's log configuration with a size limit, unless it needs none."""
+
     async def has_interrupted(self, finished_at: float) -> bool:
         """Return whether a container was stopped by a shutdown of the host or the engine."""
         booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -123,6 +134,14 @@ class Adapter(ABC):
         """Return the directories of images, containers and volumes, as the engine sees them."""
         self._data_paths = self._data_paths or data_paths(await self.api.call("GET", "/info"))
         return self._data_paths
+
+    async def _read_process(self, read: Callable[[Path], T]) -> T:
+        """Call ``read`` with the engine's ``/proc`` directory. Raises HostError."""
+        try:
+            pid = await on_disk(process.answering_process, self.path, PING_SECONDS)
+            return await on_disk(read, Path(f"/proc/{pid}"))
+        except OSError as error:
+            raise HostError(f"cannot read the engine's settings: {error}") from error
 
     async def is_in_swarm_mode(self) -> bool:
         return False
@@ -232,6 +251,12 @@ class Podman(Adapter):
         while not events.empty():
             events.get_nowait()
         await self.api.call("POST", f"/containers/{container_id}/wait", timeout=health_interval)
+
+    async def limit_log(self, wanted: LogConfig) -> LogConfig:
+        has_limit = False
+        with contextlib.suppress(HostError):  # A needless limit is better than none.
+            has_limit = await self._read_process(podman_has_limit)
+        return limit_for_podman(wanted, has_limit=has_limit)
 
     async def describe(self) -> NodeDescription:
         """Return a node description that contains only Podman's version.

@@ -22,6 +22,7 @@ from agent.engines.busy import BusyContainers, skipping_busy
 from agent.engines.descriptions import Container
 from agent.engines.detect import EngineVersion, Event
 from agent.engines.facts import data_paths, engine_facts
+from agent.engines.log_limits import LogConfig, docker_options, limit_for_docker
 from agent.engines.plugin import NAME, caller, has_other_plugins
 from agent.engines.userns import IdMap, id_maps
 from agent.networks.network import is_overlay, overlay_network
@@ -42,7 +43,6 @@ JOIN_SECONDS: Final = 0.25
 dockerd does not respond to API requests while it restores containers at startup.
 """
 
-PING_SECONDS: Final = 10.0
 
 DESCRIPTION_SECONDS: Final = 300.0
 """Maximum age of the cached description of the engine, in seconds."""
@@ -120,6 +120,8 @@ class Docker(Adapter):
         self._described: _Described | None = None
         self._info: Mapping[str, Any] = {}  # the source of the description
         self._pools: tuple[Pool, ...] = ()
+        self._log_default: LogConfig | None = None
+        self._reading_log_default = asyncio.Lock()
         self._reloaded_at = 0.0
 
     async def close(self) -> None:
@@ -132,6 +134,7 @@ class Docker(Adapter):
         self._changes += 1
         self.network_changes += 1
         self._pools = ()
+        self._log_default = None
         self.version = await self._get("/version", _read_version, client=self.plain)
         return Podman(self.api, self.plain, self.version) if self.version.podman else self
 
@@ -238,14 +241,6 @@ class Docker(Adapter):
         has_restored = await self._get("/networks/bridge", _created) < launched_at
         return has_restored and not info.get("LiveRestoreEnabled")
 
-    async def _read_process(self, read: Callable[[Path], T]) -> T:
-        """Call ``read`` with dockerd's ``/proc`` directory. Raises HostError."""
-        try:
-            pid = await on_disk(process.answering_process, self.path, PING_SECONDS)
-            return await on_disk(read, Path(f"/proc/{pid}"))
-        except OSError as error:
-            raise HostError(f"cannot read dockerd's settings: {error}") from error
-
     async def _get(
         self,
         path: str,
@@ -299,6 +294,16 @@ class Docker(Adapter):
             with contextlib.suppress(TimeoutError, SwarmError):
                 await asyncio.wait_for(self.describe(), JOIN_SECONDS)
         return self._data_root or DATA_ROOT
+
+    async def limit_log(self, wanted: LogConfig) -> LogConfig:
+        async with self._reading_log_default:  # It changes only when dockerd restarts.
+            if self._log_default is None:
+                driver = await self._get("/info", lambda info: str(info.get("LoggingDriver") or ""))
+                options = {}
+                with contextlib.suppress(HostError):  # A needless limit is better than none.
+                    options = await self._read_process(docker_options)
+                self._log_default = LogConfig(driver, options)
+            return limit_for_docker(wanted, self._log_default)
 
     async def name_servers(self) -> tuple[str, ...]:
         try:

@@ -15,7 +15,8 @@ import structlog
 
 from agent.dns import resolvconf
 from agent.dns.bypass import Bypass, DirectServer
-from agent.engines.docker import INSPECT_SECONDS, PING_SECONDS, Docker
+from agent.engines.adapter import PING_SECONDS
+from agent.engines.docker import INSPECT_SECONDS, Docker
 from agent.engines.plugin import NAME
 from swarm.docker import process
 from swarm.docker.containers import InspectedContainer, endpoints_of

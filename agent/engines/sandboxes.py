@@ -13,7 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from agent.engines.docker import PING_SECONDS, Docker
+from agent.engines.adapter import PING_SECONDS
+from agent.engines.docker import Docker
 from agent.lifecycle.processes import readable
 from agent.linux.init_process import CONTAINER_ID
 from swarm.docker import process

@@ -263,6 +263,8 @@ class ImageContainer(EngineContainer):
             for volume in image_spec.volume_requests(self._volumes.apply(self._spec)):
                 await engine.api.call("POST", "/volumes/create", volume)
         request = self._request(engine.version, network, secrets)
+        log_config = await engine.limit_log(image_spec.log_config(self._task))
+        request["HostConfig"]["LogConfig"] = log_config.to_json()
         request["Labels"] |= self._volumes.labels
         if self._local_image:
             request["Image"] = self._local_image

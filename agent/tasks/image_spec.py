@@ -5,6 +5,7 @@ Source: moby ``daemon/cluster/executor/container/container.go``.
 
 from __future__ import annotations
 
+import math
 import platform
 import posixpath
 from collections.abc import Collection, Mapping
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from agent.engines.detect import EngineVersion
+from agent.engines.log_limits import LogConfig
 from agent.tasks.spec import has_restricted_host_port, resource_variables, task_labels
 from swarm import specs
 from swarm.api.docker.swarmkit import specs_pb2
@@ -22,7 +24,8 @@ from swarm.docker.file_targets import mount_paths
 from swarm.docker.task_templates import expand_container
 from swarm.errors import InvalidArgumentError, UnimplementedError, WireError
 from swarm.model import NodeDescription, Platform, PortProtocol, PublishMode, Task
-from swarm.settings import compose, devices
+from swarm.settings import devices
+from swarm.settings.stop_grace import STOP_GRACE, stop_grace_of
 from swarm.task_writers import container_labels
 
 # The first Docker API versions that support these mount options. Older engines silently ignore
@@ -212,17 +215,18 @@ def container_request(
         request["Cmd"] = list(spec.args)
     if spec.stop_signal:
         request["StopSignal"] = spec.stop_signal
-    is_from_compose = compose.HEALTH in task.service_annotations.labels
-    if is_from_compose and spec.HasField("stop_grace_period"):
-        # As under Compose, the period then also applies when the engine itself shuts down.
-        request["StopTimeout"] = round(spec.stop_grace_period.ToNanoseconds() / 1e9)
+    if spec.HasField("stop_grace_period") or stop_grace_of(task) != STOP_GRACE:
+        # The period then also applies when the engine itself shuts down.
+        request["StopTimeout"] = max(0, math.ceil(stop_grace_of(task)))
     if spec.HasField("healthcheck"):
         request["Healthcheck"] = to_json(spec.healthcheck)
-    driver = task.log_driver or task.spec.log_driver
-    if driver is not None:
-        # Without a name, the options apply to the engine's default driver.
-        request["HostConfig"]["LogConfig"] = {"Type": driver.name, "Config": dict(driver.options)}
     return request
+
+
+def log_config(task: Task) -> LogConfig:
+    """Return the log driver and options that a task asks for."""
+    driver = task.log_driver or task.spec.log_driver
+    return LogConfig(driver.name, driver.options) if driver else LogConfig()
 
 
 def _binds_and_mounts(

@@ -348,6 +348,7 @@ def test_the_daemon_comes_before_containers_on_an_overloaded_host(machines):
         "OOMScoreAdjust=-500",
     }
     assert host.run("systemctl show --value -p TimeoutStartUSec swarm") == "infinity"
+    assert host.run("systemctl show --value -p TimeoutStopUSec docker") == "30min"
     for unit in ("docker", "containerd"):
         assert host.run(f"systemctl show --value -p CPUWeight {unit}") == "1000"
     assert host.run("systemctl show --value -p CPUWeight system.slice") == "500"

@@ -43,6 +43,8 @@ def test_a_cluster_is_healthy_and_the_bundle_has_no_secrets(
     )
     cluster.remove("m1", "doc")
     cluster.remove_network("doc-a")
+    piped = lab.run("m1", "sh", "-c", "swarm doctor --bundle - | tar -tz", timeout=120)
+    assert (piped.returncode, "swarm/doctor.json" in piped.stdout) == (0, True), piped.stderr
     for name in ("kernel", "nodes", "managers", "agents", "gossip", "ports", "tunnels"):
         assert checks[name]["Status"] == "ok", checks[name]
 

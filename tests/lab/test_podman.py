@@ -416,6 +416,7 @@ def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None
     node_id = cluster.swarm("w1", "info", "--format", "{{.NodeID}}").strip()  # w1 may have rejoined
     release = docker("node", "inspect", "-f", "{{.Description.Engine.EngineVersion}}", node_id)
     assert release.strip() == run("--version").split()[-1]
+    assert json.loads(run("inspect", container))[0]["HostConfig"]["LogConfig"]["Size"] == "250MB"
     assert "db.1" in lab.run("w1", "docker", "ps").stdout
     if name == "closed":
         networks = json.loads(run("inspect", container))[0]["NetworkSettings"]["Networks"]

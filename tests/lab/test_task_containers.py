@@ -367,6 +367,19 @@ def test_a_stopped_engine_loses_its_tasks_and_says_so(swarm: Swarm) -> None:
     swarm.eventually("^w1 Running", *TASKS, "web")
 
 
+@pytest.mark.release
+def test_a_stopping_engine_gives_a_task_its_grace_period(swarm: Swarm, tmp_path: Path) -> None:
+    """The task needs more than the 15 seconds that Docker would otherwise wait."""
+    script = "trap 'sleep 17; echo >/out/saved; exit' TERM; echo ready; sleep 1000 & wait"
+    options = ("--stop-grace-period=1m", f"--mount=type=bind,src={tmp_path},dst=/out")
+    swarm.create("db", "--stop-signal=TERM", *options, IMAGE, "sh", "-c", script, host="w1")
+    swarm.eventually("ready", "service", "logs", "db")
+    swarm.engines["w1"].stop()
+    is_saved = (tmp_path / "saved").exists()
+    swarm.engines["w1"].start()
+    assert is_saved
+
+
 @pytest.fixture
 def live_restore(shared: Swarm) -> Iterator[DockerEngine]:
     """Run w1's engine with --live-restore. List it before ``swarm``, which removes the tasks."""

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from docker.errors import APIError
 
+from agent.engines import log_limits
 from support.projects.engines import Engine, connect
 from support.projects.model import SHARED_ALIAS, VIRTUAL, Case, Facts, Project
 from support.projects.sites import Site
@@ -149,12 +150,18 @@ def _engine_settings(container: _Container) -> dict[str, str]:
         "stop_signal": config.get("StopSignal"),
         "stop_grace_period": config.get("StopTimeout", 10),
         "stdin_open": config["OpenStdin"],
-        "logging": host["LogConfig"],
+        "logging": _without_default_rotation(host["LogConfig"]),
         "dns": host["Dns"] or [],
         "cpus": cpus,
         "labels": {key: text for key, text in config["Labels"].items() if key.startswith("test.")},
     }
     return {name: str(value) for name, value in settings.items()}
+
+
+def _without_default_rotation(log: dict) -> dict:
+    """Leave out the limit that only tasks get: the documented difference "Log rotation"."""
+    default = {"max-size": f"{log_limits.FILE_MB}m", "max-file": str(log_limits.FILES)}
+    return {**log, "Config": {}} if log["Config"] == default else log
 
 
 def _normalise(name: str, value: str, container: _Container, owners: dict[str, str]) -> str:

@@ -12,7 +12,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from agent.tasks import image_spec
-from agent.tasks.image_spec import EngineVersion, NetworkSettings
+from agent.tasks.image_spec import EngineVersion, NetworkSettings, log_config
 from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.errors import InvalidArgumentError, UnimplementedError
@@ -135,8 +135,8 @@ def test_the_engine_publishes_ports_and_writes_names() -> None:
 
 
 def test_log_options_without_a_driver_apply_to_the_default_driver() -> None:
-    request = request_for(replace(task(), log_driver=Driver(options={"max-size": "1m"})))
-    assert request["HostConfig"]["LogConfig"] == {"Type": "", "Config": {"max-size": "1m"}}
+    wanted = log_config(replace(task(), log_driver=Driver(options={"max-size": "1m"})))
+    assert wanted.to_json() == {"Type": "", "Config": {"max-size": "1m"}}
 
 
 @pytest.mark.parametrize(("swap", "total"), [(-1, -1), (0, 1000), (24, 1024)])
@@ -183,6 +183,7 @@ def test_a_subpath_is_refused_where_the_whole_volume_would_be_mounted(
 
 
 ELSEWHERE = {
+    "log_driver": "log_config",
     "container.stop_grace_period": "stop_grace_of",
     "container.pull_options": "ImageHost.pull",
     "container.secrets": "TaskFiles",
@@ -268,9 +269,18 @@ def test_a_scheduler_cannot_override_the_labels_of_the_container() -> None:
     assert (labels["public"], labels["rack"]) == ("no", "4")
 
 
-def test_the_engine_knows_the_grace_period_only_of_a_compose_service() -> None:
-    assigned = task(specs_pb2.ContainerSpec(image="postgres", stop_grace_period={"seconds": 90}))
-    assert "StopTimeout" not in request_for(assigned)
-    service = Annotations(name="db", labels={"overswarm.health": "patient"})
-    assert request_for(replace(assigned, service_annotations=service))["StopTimeout"] == 90
-    assert "StopTimeout" not in request_for(replace(task(), service_annotations=service))
+@pytest.mark.parametrize(
+    ("period", "label", "seconds"),
+    [
+        ({"seconds": 90}, "", 90),
+        ({"seconds": 10}, "40", 10),
+        ({"nanos": 1}, "", 1),
+        ({}, "", 0),
+        (None, "40", 40),
+        (None, "", None),
+    ],
+)
+def test_the_engine_knows_the_grace_period(period, label, seconds) -> None:
+    assigned = task(specs_pb2.ContainerSpec(image="postgres", stop_grace_period=period))
+    service = Annotations(name="db", labels={"overswarm.grace": label} if label else {})
+    assert request_for(replace(assigned, service_annotations=service)).get("StopTimeout") == seconds
