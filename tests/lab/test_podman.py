@@ -18,6 +18,7 @@ from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.waiting import eventually
 
+from swarm.api.overswarm.v1.projects_pb2 import RestartServiceRequest
 from swarm.docker.address_pools import PODMAN_DROP_IN
 from swarmctl.lab import podman
 from swarmctl.lab.cluster import Lab
@@ -366,18 +367,24 @@ def test_a_task_that_cannot_move_serves_through_a_long_outage(run: Podman, api: 
 @pytest.mark.release
 @pytest.mark.usefixtures("api")
 def test_a_restart_keeps_a_tasks_files(run: Podman) -> None:
+    def containers() -> str:
+        return run("ps", "-q", "--filter", "name=^db")
+
     def inside(script: str) -> str:
-        return run("exec", run("ps", "-q", "--filter", "name=^db"), "sh", "-c", script)
+        return run("exec", containers(), "sh", "-c", script)
 
     image = "sha256:" + run("image", "inspect", "--format", "{{.Id}}", IMAGE)
     run.cluster.swarm(
         "m1", "service", "create", "-d", "--name", "db", "--stop-signal", "KILL",
-        "--label", "com.docker.stack.namespace=kept", "--update-monitor", "100ms",
         "--image", image, "--", "httpd", "-f",
     )  # fmt: skip
-    eventually(lambda: run("ps", "-q", "--filter", "name=^db"), bool)
+    eventually(lambda: run.cluster.swarm("m1", "service", "ls"), lambda text: "1/1" in text)
     inside("echo kept >/own; rm /www/*")
-    run.cluster.swarm("m1", "compose", "-p", "kept", "restart")
+    old = containers()
+    service_id = run.cluster.swarm("m1", "service", "inspect", "-f", "{{.ID}}", "db").strip()
+    with run.cluster.lab.client("m1") as client:  # 'swarm compose' needs an engine on its host.
+        client.projects.RestartService(RestartServiceRequest(service_id=service_id))
+    eventually(containers, lambda found: found not in {"", old})
     assert inside("cat /own; ls /www") == "kept"
 
 
