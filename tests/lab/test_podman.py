@@ -388,6 +388,33 @@ def test_a_restart_keeps_a_tasks_files(run: Podman) -> None:
     assert inside("cat /own; ls /www") == "kept"
 
 
+@pytest.mark.release
+@pytest.mark.usefixtures("api")
+def test_anonymous_volumes_pass_to_an_image_without_files(run: Podman) -> None:
+    def image(script: str) -> str:
+        run("run", "--name=layer", "--network=none", IMAGE, "sh", "-c", f"mkdir /db; {script}")
+        committed = run("commit", "--quiet", "--change=VOLUME /db", "layer")
+        run("rm", "layer")
+        return f"sha256:{committed.split()[-1]}"
+
+    def files_with(*words: str) -> list[str]:
+        """Return the files that a new task finds, and add one."""
+        old = run("ps", "-q", "--filter", "name=^db")
+        run.cluster.swarm("m1", "service", *words)
+        new = eventually(
+            lambda: run("ps", "-q", "--filter", "name=^db"), lambda it: it not in {"", old}
+        )
+        return run("exec", new, "sh", "-c", "ls /db; echo >/db/rows").split()
+
+    create = ("create", "-d", "--name=db", "--stop-signal=KILL", f"--image={image(':')}")
+    assert files_with(*create, "--", "httpd", "-f") == []
+    assert files_with("update", "-d", "--force", "db") == ["rows"]
+    assert files_with("update", "-d", f"--image={image('echo >/other')}", "db") == ["rows"]
+    assert files_with("update", "-d", f"--image={image('echo >/db/code')}", "db") == ["code"]
+    run.cluster.swarm("m1", "service", "rm", "db")
+    eventually(lambda: run("volume", "ls", "-q"), "")
+
+
 @pytest.mark.usefixtures("api")
 @pytest.mark.parametrize("name", ["closed", "podman"])
 def test_a_task_is_one_container(run: Podman, name: str, tmp_path: Path) -> None:
