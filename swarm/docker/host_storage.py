@@ -46,7 +46,7 @@ def unshared_mounts_of(container: ListedContainer) -> Iterator[Mount]:
         target = entry.get("Destination", "")
         is_written = entry.get("RW") and entry.get("Type") in _TYPES
         if is_written and not is_shared(labels_of(container), target):
-            source = entry.get("Name") or entry.get("Source")
+            source = entry.get("Name") or entry.get("Source", "")
             yield Mount(type=_TYPES[entry["Type"]], source=source, target=target)
 
 

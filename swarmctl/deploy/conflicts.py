@@ -71,17 +71,17 @@ def _check_writers(stack: Stack, cluster: ClusterState) -> None:
 
     The managers judge other projects' services, but know neither containers nor the project's file.
     """
-    local = {}
+    local: dict[str, tuple[str, str]] = {}
     for container in cluster.containers:
         if container.is_running:
             advice = f"run 'docker stop {container.name}' on the manager first"
             local |= dict.fromkeys(container.written, (f"container {container.name}", advice))
-    orphans = {}
+    orphans: dict[str, tuple[str, str]] = {}
     for name in () if stack.prunes else stack.orphans(cluster):
         if cluster.is_writing(name):
             advice = f"use --prune, or run 'swarm service scale {name}=0' first"
-            sources = local_data(cluster.services[name].spec)
-            orphans |= dict.fromkeys(sources, (f"service {name}", advice))
+            data = local_data(cluster.services[name].spec)
+            orphans |= dict.fromkeys(data, (f"service {name}", advice))
     for service in stack.services.values():
         writers = _remote_writers(cluster, service.data_nodes) | orphans
         if cluster.node_id in cluster.allowed_nodes(service.spec):

@@ -243,7 +243,7 @@ def test_the_network_driver_refuses_compose_too(site, tmp_path):
     (tmp_path / "compose.yaml").write_text(BESIDE)
     engine = f"DOCKER_HOST=unix://{site.hosts.engines[host].socket}"
     run = f"{engine} docker-compose -p beside run --rm -T"
-    said = site.shell(f"! {run} writer true 2>&1", host=host, directory=tmp_path).stdout
+    said = site.shell(f"! {run} writer echo 2>&1", host=host, directory=tmp_path).stdout
     assert "overswarm: beside-writer-run-" in said
     assert "overswarm.shared-mounts=/data" in said
     for service in "reader", "sharer":
