@@ -318,7 +318,9 @@ class Move:
 
 def _network_request(network: Json) -> Json:
     """Return the request that creates an inspected network again."""
-    request = {key: network[key] for key in (*_NETWORK_SETTINGS, "EnableIPv6") if key in network}
+    request: Json = {
+        key: network[key] for key in (*_NETWORK_SETTINGS, "EnableIPv6") if key in network
+    }
     # Podman reports EnableIPv4 as false for every network.
     subnets = [pool.get("Subnet", "") for pool in network.get("IPAM", {}).get("Config") or ()]
     if subnets and all(":" in subnet for subnet in subnets):
