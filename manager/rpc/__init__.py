@@ -12,7 +12,8 @@ Start reading in ``server``.
 - ``direct_reads`` answers the list requests of the local API process without gRPC;
 - ``scheduler_requests`` commits the requests of ``scheduler`` at most once;
 - ``one_off`` creates and removes the jobs that ``exec`` needs for ``swarm service run``;
-- ``volume_options`` asks the nodes whether a spec's volume options would be ignored;
+- ``node_volumes`` asks the nodes for a spec's volumes, so that ``volume_options`` can refuse
+  options that would be ignored, and ``existing_data`` can start a replica where its data is;
 - ``passwords`` hides registry passwords from schedulers, ``quota`` rate-limits workers, and
   ``audit`` logs changes;
 - ``requests`` and ``filters`` are shared by the handlers.

@@ -30,6 +30,7 @@ from manager.cluster.services import (
 from manager.cluster.tasks import delete_task, is_on_down_node, runtime_of
 from manager.cluster.versions import SeenVersion
 from manager.rpc.access import Caller
+from manager.rpc.existing_data import ExistingData, settle
 from manager.rpc.filters import bounded, has_labels, one_of, select
 from manager.rpc.passwords import hide_passwords
 from manager.rpc.requests import (
@@ -103,6 +104,7 @@ class Control(FileCalls):
         apply_autolock: Callable[[], Awaitable[None]],
         evacuate: Callable[[str], Awaitable[None]],
         volume_options: VolumeOptions,
+        existing_data: ExistingData,
     ) -> None:
         super().__init__(client)
         self._client = client
@@ -111,6 +113,7 @@ class Control(FileCalls):
         self._apply_autolock = apply_autolock
         self._evacuate = evacuate
         self._volume_options = volume_options
+        self._existing_data = existing_data
         self._encoder = Encoder(client.store)
         self._lists = Pacer()
         """Makes concurrent task lists take turns, one part per event loop iteration."""
@@ -196,8 +199,14 @@ class Control(FileCalls):
     ) -> pb.CreateServiceResponse:
         spec = read_service_spec(required_field(request, "spec"))
         await self._volume_options.check(spec, None)
+        homes = await self._existing_data.locate(spec, None)
         service_id = caller.new_id()
-        view = await self._client.write(caller, lambda tx: apply_create(tx, spec, service_id))
+
+        def build(tx: Transaction) -> None:
+            apply_create(tx, spec, service_id)
+            settle(tx, service_id, homes)
+
+        view = await self._client.write(caller, build)
         service = view.services.get(service_id) or Service(id=service_id, spec=spec)
         return pb.CreateServiceResponse(service=codec.encode(service))
 
@@ -212,8 +221,10 @@ class Control(FileCalls):
             else read_service_spec(required_field(request, "spec"))
         )
         current = self._client.store.view.services.get(service_id)
+        homes: dict[int, str] = {}
         if current is not None and (wanted := spec or current.previous_spec):
             await self._volume_options.check(wanted, current)
+            homes = await self._existing_data.locate(wanted, current)
 
         def build(tx: Transaction) -> None:
             service = tx.services.require(service_id)
@@ -222,6 +233,7 @@ class Control(FileCalls):
                 apply_rollback(tx, service)
             else:
                 apply_update(tx, service, spec, keeps_previous=request.keeps_previous)
+            settle(tx, service_id, homes)
 
         view = await self._client.write(caller, build)
         return pb.UpdateServiceResponse(service=codec.encode(view.services.require(service_id)))

@@ -18,6 +18,7 @@ from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.dispatcher import DispatcherService
 from manager.rpc.events import Events
 from manager.rpc.exec import Exec
+from manager.rpc.existing_data import ExistingData
 from manager.rpc.health import DockerHealth, with_standard_services
 from manager.rpc.images import Images, ImageTransfer
 from manager.rpc.log_access import LogService, PrepareLog
@@ -103,7 +104,15 @@ def manager_services(
         (
             control_pb2,
             "Control",
-            Control(client, managers, replication.quorum, apply_autolock, evacuate, volumes),
+            Control(
+                client,
+                managers,
+                replication.quorum,
+                apply_autolock,
+                evacuate,
+                volumes,
+                ExistingData(client, diagnostics),
+            ),
         ),
         (resource_pb2, "ResourceAllocator", ResourceAllocator(client)),
         (dispatcher_pb2, "Dispatcher", DispatcherService(dispatcher)),

@@ -5,32 +5,23 @@ Only a mount that a request adds or changes is checked, so a service that runs k
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Collection, Iterator
-from typing import Final, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from manager.cluster.homes import homes_of
 from manager.cluster.tasks import has_run
 from manager.rpc.diagnostics import Diagnostics
+from manager.rpc.node_volumes import MAX_SLOTS, ask_for_volumes, name_in_slot
 from manager.rpc.requests import MAX_ID, StoreClient
 from manager.store import View, name_of
-from swarm.api import codec
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.api.overswarm.v1.diagnostics_pb2 import AskRequest, VolumeFacts
+from swarm.api.overswarm.v1.diagnostics_pb2 import VolumeFacts
 from swarm.contract import STACK_LABEL
-from swarm.docker.task_templates import expand_container
 from swarm.errors import InvalidArgumentError
-from swarm.model import NodeDescription, Service, ServiceSpec, Task
-from swarm.reports.facts import InventoryQuestion, Question
+from swarm.model import Service, ServiceSpec
 from swarm.scheduler.constraints import satisfies
 from swarm.settings.volume_drivers import PLAIN, VolumeDriver, driver_of
 from swarm.specs import mounts_of
-
-ANSWER_SECONDS: Final = 5.0
-"""How long the nodes have to describe their volumes."""
-
-MAX_NAMES: Final = 100
-"""Number of a service's slots whose own volumes are looked up."""
 
 
 class _Change(NamedTuple):
@@ -53,7 +44,9 @@ class VolumeOptions:
             view = self._client.store.view
             nodes = _nodes_of(view, spec)
             names = _names(spec, change.mount)
-            answers = await self._ask(nodes, names) if nodes and names else {}
+            answers = (
+                await ask_for_volumes(self._diagnostics, nodes, names) if nodes and names else {}
+            )
             wanted = driver_of(change.mount)
             outdated = set()
             for node_id, copies in answers.items():
@@ -68,19 +61,6 @@ class VolumeOptions:
                     " or other options, and would keep them: give it another name to get a new"
                     " volume, or restore its settings"
                 )
-
-    async def _ask(
-        self, nodes: Collection[str], names: Collection[str]
-    ) -> dict[str, list[VolumeFacts]]:
-        """Return the volumes with some names on each node that answers."""
-        question = codec.encode(Question(inventory=InventoryQuestion(volumes=tuple(names))))
-        request = AskRequest(node_ids=nodes, question=question, timeout=ANSWER_SECONDS)
-        found = {}
-        async with contextlib.aclosing(self._diagnostics.relay(request)) as answers:
-            async for answer in answers:
-                if not answer.error and not answer.facts.inventory.volumes_error:
-                    found[answer.node_id] = list(answer.facts.inventory.volumes)
-        return found
 
 
 def _volumes(spec: ServiceSpec) -> dict[str, specs_pb2.Mount]:
@@ -116,15 +96,9 @@ def _has_run_on(view: View, service: Service) -> set[str]:
 
 def _names(spec: ServiceSpec, mount: specs_pb2.Mount) -> set[str]:
     """Return the names of a mount's volumes, or none if they depend on a node or an ID."""
-    if ".Node" in mount.source or ".ID" in mount.source:
-        return set()
-    container = specs_pb2.ContainerSpec(mounts=[specs_pb2.Mount(source=mount.source)])
     replicas = spec.replicated.replicas if spec.replicated else 1
-    names = set()
-    for slot in range(1, min(max(replicas, 1), MAX_NAMES) + 1):
-        task = Task(slot=slot, service_annotations=spec.annotations)
-        names.add(expand_container(container, task, NodeDescription()).mounts[0].source)
-    return names
+    slots = range(1, min(max(replicas, 1), MAX_SLOTS) + 1)
+    return {name_in_slot(spec, mount.source, slot) for slot in slots} - {""}
 
 
 def _differs(copy: VolumeFacts, wanted: VolumeDriver, *, if_unknown: bool) -> bool:

@@ -171,8 +171,8 @@ class Scheduler:
                         self._plan_at(service.id)
                 case Cluster() if _has_same_annotations(change):  # Only slot homes have changed.
                     for name in _services_with_changed_homes(change):
-                        if service := self._store.view.services.find(name):
-                            self._plan_at(service.id)
+                        if resident := self._store.view.services.find(name):
+                            self._plan_at(resident.id)
                 case Node() as node:
                     concerns_all = True
                     self._returns.observe(node)

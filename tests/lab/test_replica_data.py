@@ -75,6 +75,27 @@ def test_a_new_image_with_files_gets_a_new_volume(docker_cluster, tmp_path):
     eventually(lambda: engine.docker("volume", "ls", "-q").split(), [])
 
 
+def test_a_new_replica_starts_where_its_volume_has_files(docker_cluster, tmp_path):
+    sh, engines = Shell(docker_cluster, tmp_path), docker_cluster.engines
+    places = {"1": "w1", "2": "w1", "3": "m1"}  # The scheduler would separate the first two.
+    for slot, host in places.items():
+        volume = f"--volume=old-{slot}:/data"
+        engines[host].docker(
+            "run", "--rm", "--network=none", volume, "busybox", "mkdir", "/data/db"
+        )
+    engines["m1"].docker("volume", "create", "old-1")
+    mount = "--mount 'src=old-{{.Task.Slot}},dst=/data'"
+    sh(f"docker service create {SLEEP} {mount} --replicas 2 --name old busybox sleep 999")
+    sh("docker service scale --detach old=3")
+
+    def running():
+        form = "{{.Name}} {{.Node}} {{.CurrentState}}"
+        rows = map(str.split, sh(f"docker service ps --format '{form}' old").splitlines())
+        return {row[0].removeprefix("old."): row[1] for row in rows if "Running" in row}
+
+    eventually(running, places)
+
+
 def test_a_generated_name_that_a_user_has_mounted_is_never_deleted(docker_cluster, tmp_path):
     sh, engine = Shell(docker_cluster, tmp_path), docker_cluster.engines["w1"]
     make_image(engine, "rescue")
