@@ -5,11 +5,13 @@ from __future__ import annotations
 import io
 import json
 import tarfile
+from collections.abc import Collection
 from pathlib import PurePosixPath
 from typing import Any, Final
 from urllib.parse import quote
 
 from agent.engines.adapter import Adapter
+from agent.engines.busy import NO_TIMEOUT
 from swarm.docker.client import EngineError
 from swarm.docker.replica_volumes import ADOPTED_LABEL
 from swarm.linux.mounts import read_mounts
@@ -74,16 +76,43 @@ def filesystem_of(path: str) -> str:
 async def has_files(engine: Adapter, container_id: str, path: str) -> bool:
     """Return whether a directory of a container has anything but further directories."""
     content = b""
-    query = {"path": f"{path}/."}
-    async with engine.api.stream(
-        "GET", f"/containers/{container_id}/archive", query=query
-    ) as stream:
-        while len(content) < MAX_LISTING and (chunk := await stream.read(MAX_LISTING)):
-            content += chunk
+    url = f"/containers/{container_id}/archive"
+    try:
+        async with engine.api.stream("GET", url, query={"path": f"{path}/."}) as stream:
+            while len(content) < MAX_LISTING and (chunk := await stream.read(MAX_LISTING)):
+                content += chunk
+    except EngineError as error:
+        if error.code != _NOT_FOUND:
+            raise
+        return False
     if len(content) >= MAX_LISTING:
         return True
     with tarfile.open(fileobj=io.BytesIO(content), mode="r:") as archive:
         return not all(member.isdir() for member in archive)
+
+
+async def filled_in_image(engine: Adapter, image_id: str, paths: Collection[str]) -> set[str]:
+    """Return those of some directories in which an image has files.
+
+    Only a container shows that, so one is created. It never runs.
+    """
+    if engine.version.podman:  # It would fill the volumes only at the start.
+        request: dict[str, Any] = {
+            "image": image_id,
+            "command": ["never"],
+            "image_volume_mode": "ignore",
+            "netns": {"nsmode": "none"},
+        }
+        path = "/v4.0.0/libpod/containers/create"
+        created = await engine.plain.call("POST", path, request, timeout=NO_TIMEOUT)
+    else:
+        request = {"Image": image_id, "Cmd": ["never"], "HostConfig": {"NetworkMode": "none"}}
+        created = await engine.api.call("POST", "/containers/create", request, timeout=NO_TIMEOUT)
+    try:
+        return {path for path in paths if await has_files(engine, created["Id"], path)}
+    finally:
+        path = f"/containers/{created['Id']}"
+        await engine.api.call("DELETE", path, query={"v": "1"}, timeout=NO_TIMEOUT)
 
 
 def _path(name: str) -> str:

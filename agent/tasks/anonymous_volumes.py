@@ -21,6 +21,7 @@ from typing import Any, Final
 from agent.engines.adapter import Adapter
 from agent.engines.volumes import (
     delete_volume,
+    filled_in_image,
     find_volume,
     has_files,
     is_adopted,
@@ -55,8 +56,7 @@ _GENERATED_NAME: Final = re.compile(r"[0-9a-f]{64}")
 class AnonymousVolumes:
     """The anonymous volumes of one task's container.
 
-    Call :meth:`choose`, and create the container from :meth:`apply` and :attr:`labels`. If
-    :meth:`revise` then returns True, create it again.
+    Call :meth:`choose`, and create the container from :meth:`apply` and :attr:`labels`.
     """
 
     def __init__(self, task: Task) -> None:
@@ -71,7 +71,6 @@ class AnonymousVolumes:
         self._image_id = ""
         self._targets: set[str] = set()
         self._sources: dict[str, str] = {}  # The volumes to mount by name, by their targets.
-        self._if_empty: dict[str, str] = {}  # Those to mount if the image has no files there.
         self._reused: dict[str, str] = {}
         self._in_use: set[str] = set()  # The volumes of the replica's running containers.
 
@@ -87,7 +86,7 @@ class AnonymousVolumes:
         """Choose the volumes for a new container of the inspected ``image``."""
         self._image_id = image.get("Id", "")
         self._targets = _anonymous_targets(spec, image) if self._passes_on else set()
-        self._sources, self._if_empty = {}, {}
+        self._sources = {}
         in_spec = {
             mount.target for mount in spec.mounts if mount.source == self._name(mount.target)
         }
@@ -104,8 +103,9 @@ class AnonymousVolumes:
         alike = [container for container in earlier if _image_of(container) == self._image_id]
         same = await _volumes_of_first(engine, alike)
         self._sources = {target: same[target] for target in self._targets & same.keys()}
-        others = (self._targets - same.keys()) & last.keys()
-        self._if_empty = {target: last[target] for target in others}
+        if others := (self._targets - same.keys()) & last.keys():
+            others -= await filled_in_image(engine, self._image_id, others)
+            self._sources |= {target: last[target] for target in others}
 
     def apply(self, spec: specs_pb2.ContainerSpec) -> specs_pb2.ContainerSpec:
         """Return a copy of a container's spec that mounts the chosen volumes."""
@@ -125,19 +125,6 @@ class AnonymousVolumes:
         if not self._targets:
             return {}
         return {TARGETS_LABEL: json.dumps(sorted(self._targets)), IMAGE_LABEL: self._image_id}
-
-    async def revise(self, engine: Adapter, container_id: str) -> bool:
-        """Choose the earlier volumes where the image has no files. Return whether there are any.
-
-        Only a container shows what an image has at a path.
-        """
-        candidates, self._if_empty = self._if_empty, {}
-        is_revised = False
-        for target, name in candidates.items():
-            if not await has_files(engine, container_id, target):
-                self._sources[target] = name
-                is_revised = True
-        return is_revised
 
     async def report_new(
         self, engine: Adapter, container_id: str, spec: specs_pb2.ContainerSpec

@@ -243,9 +243,6 @@ class ImageContainer(EngineContainer):
                 self._secrets.write, self._spec, users, groups, engine.root
             )
         warnings = await self._create_container(engine, network, secrets)
-        if await self._volumes.revise(engine, self._id):
-            await self._delete(self._id)
-            warnings = await self._create_container(engine, network, secrets)
         self._volume_report = await self._volumes.report_new(engine, self._id, self._spec)
         self.observed = Observed(
             state=State.CREATED,
