@@ -411,7 +411,7 @@ def test_anonymous_volumes_pass_to_an_image_without_files(run: Podman) -> None:
     assert files_with("update", "-d", "--force", "db") == ["rows"]
     assert files_with("update", "-d", f"--image={image('echo >/other')}", "db") == ["rows"]
     assert files_with("update", "-d", f"--image={image('echo >/db/code')}", "db") == ["code"]
-    run.cluster.swarm("m1", "service", "rm", "db")
+    run.cluster.swarm("m1", "service", "scale", "-d", "db=0")
     eventually(lambda: run("volume", "ls", "-q"), "")
 
 

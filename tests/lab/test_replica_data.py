@@ -81,7 +81,7 @@ def test_a_new_replica_starts_where_its_volume_has_files(docker_cluster, tmp_pat
     for slot, host in places.items():
         volume = f"--volume=old-{slot}:/data"
         engines[host].docker(
-            "run", "--rm", "--network=none", volume, "busybox", "mkdir", "/data/db"
+            "run", "--rm", "--network=none", volume, "busybox", "sh", "-c", ">/data/db"
         )
     engines["m1"].docker("volume", "create", "old-1")
     mount = "--mount 'src=old-{{.Task.Slot}},dst=/data'"
