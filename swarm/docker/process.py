@@ -137,8 +137,8 @@ def launched_at(proc: Path) -> float:
 
 
 def _config_path(proc: Path) -> Path:
-    name = next(flag_values(read_strings(proc / "cmdline"), "config-file"), DEFAULT_CONFIG)
-    return _own_path(proc, name)
+    names = [DEFAULT_CONFIG, *flag_values(read_strings(proc / "cmdline"), "config-file")]
+    return _own_path(proc, names[-1])  # The last one wins.
 
 
 def _own_path(proc: Path, name: str) -> Path:

@@ -53,6 +53,7 @@ def test_other_settings_of_docker_stay(wanted, default):
     [
         ("", {}, {}),
         ("", {"log-opts": SMALL}, SMALL),
+        ("--config-file=/a --config-file /etc/docker/daemon.json", {"log-opts": SMALL}, SMALL),
         ("--log-opt max-size=1m --log-opt=tag=a=b", {}, SMALL | {"tag": "a=b"}),
     ],
 )
