@@ -24,10 +24,10 @@ REPOSITORY: Final = "localhost/overswarm-kept-files"
 """The name of the images. Each has the ID of its task as its tag."""
 
 _LABEL: Final = "overswarm.kept-files"
-"""Marks the images even when they have lost their names. Their containers have it empty."""
+"""Marks the images even when they have lost their names. Their containers have it empty.
 
-_SIZE_LABEL: Final = "overswarm.kept-files.first-size"
-"""The size of the first image since the last merge of layers, in bytes. That one has it empty."""
+It holds the size in bytes of the first image since the last merge of layers, or 0 in that image.
+"""
 
 MAX_LAYERS: Final = 64
 """Number of layers at which an image's successor gets a single one. Docker allows 125."""
@@ -80,9 +80,11 @@ class KeptFiles:
         container = await engine.api.call("GET", f"/containers/{earlier['Id']}/json")
         image = await engine.api.call("GET", f"/images/{container['Image']}/json")
         merges = must_merge(image)
-        size = "" if merges else _first_size(image) or ""
-        labels = f'LABEL {_LABEL}=true {_SIZE_LABEL}="{size}"'
-        query = {"repo": REPOSITORY, "tag": self._task_id, "changes": labels}
+        changes = [f"LABEL {_LABEL}={0 if merges else _first_size(image)}"]
+        if engine.version.podman:  # Early releases of Podman 4 ignore the body of a commit.
+            names = filter(str.isidentifier, map(_name, request["Env"]))
+            changes += [f"ENV {name}=" for name in names]
+        query = {"repo": REPOSITORY, "tag": self._task_id, "changes": "\n".join(changes)}
         if merges and not engine.version.podman:
             await _import(engine, container["Id"], query)
             request.update(inherited(container["Config"], request))
@@ -108,8 +110,8 @@ def must_merge(image: Mapping[str, Any]) -> bool:
 
 def _first_size(image: Mapping[str, Any]) -> int:
     """Return the size from which an image has grown, or 0 if it has no kept files."""
-    labels = (image.get("Config") or {}).get("Labels") or {}
-    return int(labels.get(_SIZE_LABEL) or image["Size"]) if labels.get(_LABEL) else 0
+    size = ((image.get("Config") or {}).get("Labels") or {}).get(_LABEL, "")
+    return int(size) or int(image["Size"]) if size.isdecimal() else 0
 
 
 def blanks(request: Mapping[str, Any]) -> dict[str, Any]:
@@ -155,11 +157,11 @@ async def remove_image(engine: Adapter, task_id: str) -> None:
 
 async def remove_stray_images(engine: Adapter, is_known: Callable[[str], bool]) -> None:
     """Remove the images of unknown tasks, and those that were left without a name."""
-    query = {"all": "1", "filters": json.dumps({"label": [f"{_LABEL}=true"]})}
+    query = {"all": "1", "filters": json.dumps({"label": [_LABEL]})}
     images = await engine.api.call("GET", "/images/json", query=query) or ()
     for image in sorted(images, key=lambda image: image["Created"], reverse=True):
         names = [name for name in image.get("RepoTags") or () if name != "<none>:<none>"]
-        if not names:
+        if not names and (image.get("Labels") or {}).get(_LABEL):
             await _remove(engine, image["Id"])
         for name in names:
             repository, _, task_id = name.rpartition(":")

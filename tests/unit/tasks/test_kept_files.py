@@ -12,6 +12,7 @@ LARGE = 10 * SPARE_BYTES
     [
         (None, LARGE, 3, False),
         ("", LARGE, 3, False),
+        ("0", LARGE, 3, False),
         ("10", SPARE_BYTES, 3, False),
         (str(LARGE), 2 * LARGE, 3, False),
         (str(LARGE), 3 * LARGE, 3, True),
@@ -19,7 +20,7 @@ LARGE = 10 * SPARE_BYTES
     ],
 )
 def test_layers_are_merged_when_they_are_many_or_large(first_size, size, layers, expected):
-    labels = {"overswarm.kept-files": "true", "overswarm.kept-files.first-size": first_size}
+    labels = {"overswarm.kept-files": first_size}
     config = {"Labels": None if first_size is None else labels}
     image = {"Size": size, "RootFS": {"Layers": ["layer"] * layers}, "Config": config}
     assert must_merge(image) is expected
