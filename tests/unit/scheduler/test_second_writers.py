@@ -11,7 +11,7 @@ from manager.cluster.placement import Placer
 from manager.cluster.services import remove_service
 from manager.rpc.service_requests import apply_create, apply_rollback, apply_update
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import STACK_LABEL
+from swarm.contract import STACK_LABEL, STICKY_LABEL
 from swarm.errors import PreconditionError
 from swarm.model import NodeAvailability, TaskState
 from swarm.scheduler.model import TaskPlacement
@@ -128,7 +128,7 @@ def test_a_finished_job_holds_nothing(world):
 
 
 def test_a_task_does_not_fail_over_to_the_other_writer(world):
-    submit(world, spec(world, "staging_db", node="n2"))
+    submit(world, spec(world, "staging_db", node="n2", labels={STICKY_LABEL: "false"}))
     submit(world, spec(world, "shop_db"))
     world.set_availability("n3", NodeAvailability.DRAIN)
     assert not submit(world, constrained(stored(world, "staging_db").spec, []))
