@@ -157,7 +157,7 @@ def test_the_volumes_of_the_last_release_survive_the_upgrade(tmp_path):
             (tmp_path / f"{project}.yaml").write_text(content)
         sh("docker node update --availability pause m1")
         sh(f"docker service create {SLEEP} --name plain store sleep 999")
-        sh(f"docker service create {SLEEP} --name named --mount src=d,dst=/data store sleep 999")
+        sh(f"docker service create {SLEEP} --name named --mount src=own,dst=/data store sleep 999")
         for project in "kept", "down":
             release.swarm(hosts.lab, "m1", "deploy", "-f", str(tmp_path / f"{project}.yaml"))
         before = {name: task_of(worker, name) for name in ("plain", "named", "kept_db", "down_db")}
@@ -181,6 +181,6 @@ def test_the_volumes_of_the_last_release_survive_the_upgrade(tmp_path):
             ).split() == [name]
         sh("docker service rm plain")
         sh("swarm compose -p kept down -v --yes && swarm compose -p down down -v --yes")
-        eventually(lambda: worker.docker("volume", "ls", "-q").split(), ["d"])
+        eventually(lambda: worker.docker("volume", "ls", "-q").split(), ["own"])
     finally:
         lab.__exit__(None, None, None)
