@@ -10,6 +10,7 @@ from support.docker.replica_data import HOSTS, History
 from support.docker.shell import Shell
 from support.lab.reboots import cut_power
 from support.lab.releases import LAST, Release, upgrade
+from support.manual import example
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long]
@@ -165,6 +166,7 @@ def test_the_volumes_of_the_last_release_survive_the_upgrade(tmp_path):
             worker.docker("exec", container, "sh", "-c", f"echo {name} >/data/rows")
         sh("docker node update --availability active m1")
 
+        assert sh(example("list-services-with-volumes")) == "named own\n"
         for host in HOSTS:
             upgrade(hosts.lab, host)
         homes = ["down_db.1", "kept_db.1", "named.1"]
