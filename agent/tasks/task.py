@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
 from typing import TypeVar
 
 import structlog
@@ -28,7 +29,8 @@ from agent.tasks.timing import TaskTiming
 from agent.watched import Changes
 from swarm.contract import SHORT_ID
 from swarm.errors import InvariantError, SwarmError
-from swarm.model import Task, TaskState
+from swarm.model import Task, TaskState, TaskVolumes
+from swarm.settings.local_data import local_volumes
 
 T = TypeVar("T")
 
@@ -202,3 +204,15 @@ class ServiceTask:
         is_news = self.task.status.state is not TaskState.RUNNING or is_other
         if is_news and (self.backend.stage() is not Stage.STARTING or self.backend.is_portless):
             self.reporter.report(TaskState.RUNNING)
+        elif not is_news and _are_volumes_news(self.task, observed.volumes):
+            self.session.report(self.task.id, replace(self.task.status, volumes=observed.volumes))
+
+
+def _are_volumes_news(task: Task, volumes: TaskVolumes | None) -> bool:
+    """Return whether the managers know a task's volumes only from a spec that misleads them.
+
+    That happens if Docker or an earlier release has started the task.
+    """
+    if volumes is None or task.status.volumes is not None:
+        return False
+    return bool(volumes.anonymous_paths) or volumes.has_local != bool(local_volumes(task.spec))
