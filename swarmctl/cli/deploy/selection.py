@@ -67,7 +67,7 @@ class Selection:
         """Return whether a file of variables mentions ``COMPOSE_FILE``, or may do so."""
         if os.environ.get("COMPOSE_ENV_FILES"):
             return True
-        files = map(Path, self.env_files or [Path(self.project_directory or ".", ".env")])
+        files = list(map(Path, self.env_files)) or [Path(self.project_directory or ".", ".env")]
         try:
             return any("COMPOSE_FILE" in _text(file) for file in files)
         except (OSError, UnicodeError):
