@@ -21,6 +21,7 @@ Start with ``scheduler``, then read ``planner``.
 - ``lifecycle``: stops, starts and restarts a service on request.
 - ``kept_files``: decides which container's files a task gets in a start or restart.
 - ``rebalance``: selects slots to move to less busy nodes.
+- ``partners``: finds the nodes on which other services have a replica's volumes.
 - ``relocation``: judges the moves of sticky and pinned replicas that an operator asks for.
 - ``storage_users``: finds the replicas that write to a node's volumes and host paths.
 - ``runs``: starts and ends the runs of scheduled jobs.

@@ -21,6 +21,7 @@ from manager.scheduler.handover import needs_predecessors_room
 from manager.scheduler.kept_files import node_with_files
 from manager.scheduler.nodes import Choice, NodeChooser
 from manager.scheduler.obstacles import Obstacles
+from manager.scheduler.partners import nodes_of_partners
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.slots import NewTask, Slot
 from manager.scheduler.volumes import (
@@ -188,6 +189,11 @@ class Starter:
             return None
         return node_with_files(self.view, self.service, slot.state)
 
+    def _preferred(self, slot: Slot) -> list[Node]:
+        """Return the nodes that have volumes for a slot, although it may run on others."""
+        last = node_with_anonymous_volumes(self.view, slot)
+        return [*nodes_of_partners(self.view, self.service), *filter(None, [last])]
+
     def _choose(self, slot: Slot, *, takes_room: bool) -> Choice | None:
         """Choose a node. With ``takes_room``, the task may use what its predecessor reserves."""
         chooser = self.chooser()
@@ -207,7 +213,7 @@ class Starter:
         # Prefer the node that has pulled the image, or that only the predecessor makes look full.
         pulling = [task for task in slot.tasks if is_pull_only(task) and is_live(task)]
         earlier = pulling + [task for task in slot.tasks if self._may_be_running(task)]
-        if only is None and (node := node_with_anonymous_volumes(self.view, slot)):
+        for node in self._preferred(slot) if only is None else ():
             there = [task for task in earlier if task.node_id == node.id]
             choice = chooser.choose_only(node) or self._choose_in_place(
                 slot, there, takes_room=takes_room

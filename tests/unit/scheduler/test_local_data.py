@@ -21,6 +21,7 @@ from swarm.contract import STICKY_LABEL
 from swarm.model import NodeAvailability, TaskState
 from swarm.settings.compose import HEALTH
 from swarm.settings.policy import STACK_LABEL
+from swarm.specs import container_of
 
 DEPLOYED = {HEALTH: "strict", STACK_LABEL: "shop"}
 
@@ -101,6 +102,29 @@ def test_a_replica_without_local_data_fails_over(world, settings, labels):
     deploy(world, labelled(world.spec("web", **settings), labels))
     drain(world)
     assert (places(world), stored_homes(world)) == ({1: "n2"}, {})
+
+
+def reading(spec):
+    container = container_of(spec.task)
+    container.mounts[0].read_only = True
+    return replace(spec, task=replace(spec.task, container=container.SerializeToString()))
+
+
+@pytest.mark.parametrize("order", [("web", "backup"), ("backup", "web")])
+def test_a_single_replica_joins_the_service_that_has_its_volume(world, order):
+    specs = {name: world.spec(name, volume="data") for name in order}
+    specs["backup"] = reading(specs["backup"])
+    for name in order:
+        deploy(world, specs[name])
+    assert [task.node_id for name in order for task in running(world, name)] == ["n1", "n1"]
+
+
+@pytest.mark.parametrize(("replicas", "labels"), [(2, {}), (1, {STICKY_LABEL: "false"})])
+def test_other_readers_are_spread(world, replicas, labels):
+    deploy(world, world.spec("db", volume="data"))
+    deploy(world, labelled(reading(world.spec("web", replicas=replicas, volume="data")), labels))
+    assert "n1" not in places(world).values()
+    assert len(places(world)) == replicas
 
 
 def test_a_home_is_forgotten_once_its_node_reports_shared_storage(world):
