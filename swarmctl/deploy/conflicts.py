@@ -191,7 +191,11 @@ def _check_constraints(service: StackService, cluster: ClusterState, report: Rep
     """Report constraints that leave a service no node. It is an error if that stops its tasks."""
     allowed = cluster.allowed_nodes(service.spec)
     evicted_from = cluster.running_on(service.name) - allowed
+    slots = range(max(service.spec.replicated.replicas, 1) + 1)
+    homes = cluster.home_slots.get(service.name, {})
+    with_data = {node for slot, node in homes.items() if slot in slots} & service.data_nodes
     excluded_homes = evicted_from & cluster.homes.get(service.name, set())
+    excluded_homes |= (with_data & cluster.nodes.keys()) - allowed
     if not allowed:
         constraints = listed(service.spec.task.placement.constraints)
         problem = f"no node meets its constraints ({constraints})"
@@ -207,9 +211,12 @@ def _check_constraints(service: StackService, cluster: ClusterState, report: Rep
             or has_image_data(service.spec, cluster)
         )
     ):
+        way = "move the data and run 'swarm service release --to'"
+        if service.name not in cluster.services:
+            way = "deploy it there once more, and then " + way
         report.refuse(
             f"its data is on {listed(map(cluster.hostname, excluded_homes))}, which its constraints"
-            " exclude: change them, or move the data and run 'swarm service release --to'"
+            f" exclude: change them, or {way}"
         )
 
 
