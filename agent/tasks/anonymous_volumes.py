@@ -155,23 +155,25 @@ class AnonymousVolumes:
             anonymous_paths=tuple(sorted(_anonymous_volumes(container))) if self._passes_on else (),
         )
 
-    async def preserve(self, engine: Adapter, container: Mapping[str, Any]) -> bool:
-        """Prepare a container's removal. Return whether its generated volumes must outlive it."""
-        generated = set(filter(_GENERATED_NAME.fullmatch, _anonymous_volumes(container).values()))
-        if generated and self._is_deployed and self._passes_on:
-            last = await _volumes_of_first(engine, await started_containers(engine, self._replica))
-            current = {await self._replica_volume(engine, target, last) for target in last}
-            if generated & current:
-                return True
-        for name in filter(_GENERATED_NAME.fullmatch, _volumes_of(container).values()):
-            if await is_adopted(engine, name):
-                return True
-        return False
+    async def doomed(self, engine: Adapter, container_id: str) -> set[str] | None:
+        """Return the volumes to delete after a container, or None if all of its volumes must stay.
 
-    async def release(self, engine: Adapter, container: Mapping[str, Any]) -> None:
-        """Delete the volumes of a removed container, unless another container has them."""
-        for name in filter(_GENERATED_NAME.fullmatch, _anonymous_volumes(container).values()):
-            await delete_volume(engine, name)
+        The engine deletes only those that it has created for the container itself.
+        """
+        query = {"all": "1", "filters": json.dumps({"id": [container_id]})}
+        listed = await engine.api.call("GET", "/containers/json", query=query) or ()
+        volumes = [name for container in listed for name in _volumes_of(container).values()]
+        generated = set(filter(_GENERATED_NAME.fullmatch, volumes))
+        if not generated:
+            return set()
+        if self._is_deployed and self._passes_on:
+            last = await _volumes_of_first(engine, await started_containers(engine, self._replica))
+            if generated & {await self._replica_volume(engine, target, last) for target in last}:
+                return None
+        for name in generated:
+            if await is_adopted(engine, name):
+                return None
+        return generated.intersection((await _volumes_of_first(engine, listed)).values())
 
     def _name(self, target: str) -> str:
         return replica_volume(self._replica.service, target, self._replica.slot)
@@ -219,17 +221,22 @@ def _volumes_of(container: Mapping[str, Any]) -> dict[str, str]:
     return {normal_target(mount["Destination"]): mount["Name"] for mount in mounts}
 
 
+def _labelled_volumes(container: Mapping[str, Any], labels: Mapping[str, str]) -> dict[str, str]:
+    targets = json.loads(labels[TARGETS_LABEL])
+    return {target: name for target, name in _volumes_of(container).items() if target in targets}
+
+
 def _anonymous_volumes(container: Mapping[str, Any]) -> dict[str, str]:
     """Return the names of an inspected container's anonymous volumes, by their paths."""
-    volumes = _volumes_of(container)
-    if listed := (container["Config"].get("Labels") or {}).get(TARGETS_LABEL):
-        return {target: volumes[target] for target in json.loads(listed) if target in volumes}
+    labels = container["Config"].get("Labels") or {}
+    if TARGETS_LABEL in labels:
+        return _labelled_volumes(container, labels)
     # A user may have mounted a generated name, so the name alone proves nothing.
     requested = (container.get("HostConfig") or {}).get("Mounts") or ()
     named = {mount.get("Source") for mount in requested}
     return {
         target: name
-        for target, name in volumes.items()
+        for target, name in _volumes_of(container).items()
         if _GENERATED_NAME.fullmatch(name) and name not in named and not is_temporary(target)
     }
 
@@ -237,6 +244,8 @@ def _anonymous_volumes(container: Mapping[str, Any]) -> dict[str, str]:
 async def _volumes_of_first(engine: Adapter, listed: Iterable[Mapping[str, Any]]) -> dict[str, str]:
     """Return the anonymous volumes of the first of some containers that still exists."""
     for container in listed:
+        if TARGETS_LABEL in container["Labels"]:  # An inspection would wait for a busy container.
+            return _labelled_volumes(container, container["Labels"])
         try:
             inspected = await engine.api.call("GET", f"/containers/{container['Id']}/json")
         except EngineError as error:

@@ -18,6 +18,7 @@ from agent.engines.busy import NO_TIMEOUT
 from agent.engines.detect import SOCKETS, EngineVersion
 from agent.engines.health import Health, StartChecks, check_command
 from agent.engines.host import EngineState
+from agent.engines.volumes import delete_volume
 from agent.lifecycle.supervision import first_of
 from agent.runtime.logs import LogLine
 from agent.runtime.session import CommandSession
@@ -536,17 +537,15 @@ class ImageContainer(EngineContainer):
 
     async def _delete(self, container_id: str) -> None:
         """Delete a container, with those of its anonymous volumes that no later task needs."""
-        path = f"/containers/{container_id}"
         engine = await self._engine.require()
+        doomed = await self._volumes.doomed(engine, container_id)
+        query = {"force": "1", "v": "0" if doomed is None else "1"}
         try:
             with self._engine.busy.watching(container_id):
-                container = await self._engine.call("GET", f"{path}/json", timeout=CREATE_TIMEOUT)
-                keeps_volumes = await self._volumes.preserve(engine, container)
-                query = {"force": "1", "v": str(int(not keeps_volumes))}
+                path = f"/containers/{container_id}"
                 await self._engine.call("DELETE", path, query=query, timeout=CREATE_TIMEOUT)
         except EngineError as error:
             if error.code != NOT_FOUND:
                 raise
-            return
-        if not keeps_volumes:
-            await self._volumes.release(engine, container)
+        for name in doomed or ():
+            await delete_volume(engine, name)
