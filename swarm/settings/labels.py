@@ -50,6 +50,7 @@ class Place(Enum):
     CLUSTER = "a label of the cluster", "'swarm update'"
     NODE = "a label of a node", "'swarm node update --label-add'"
     ENGINE = "an engine label of a node", ""
+    VOLUME = "a label of a volume", ""
     TASK = "a label of a task", ""
     INDEX = "an index of a service, which Docker's API hides", ""
     ENDPOINT_OPTION = "an option of an endpoint", ""
@@ -413,6 +414,10 @@ LABELS: Final = (
         meaning="the restriction of a port that an update without labels has removed",
     ),
     _internal(shared_mounts.GUARDED_LABEL, "the task's data has no older sharing", Place.CONTAINER),
+    _internal("overswarm.anonymous-volumes", "the volumes that pass on", Place.CONTAINER),
+    _internal("overswarm.image-id", "the image with which they pass on", Place.CONTAINER),
+    _internal("overswarm.kept-files", "marks an image with a container's files", Place.CONTAINER),
+    _internal("overswarm.adopted-volume", "the volume that a link stands for", Place.VOLUME),
     _internal(ONE_OFF_LABEL, "the service that `swarm service run` has copied", Place.SERVICE),
     _internal(contract.PULL_ONLY_LABEL, "the task only pulls the image for an update", Place.TASK),
     _internal(

@@ -97,14 +97,20 @@ class Dockerd:
                 return {"ApiVersion": "1.51", "Version": _INFO["ServerVersion"]}
             case "GET", "info":
                 return _INFO
+            case "GET", "images", _, *_, "json":
+                return {}
             case _, "images", *_:
                 return []
+            case "GET", "volumes":
+                return {"Volumes": []}
+            case "GET", "volumes", name:
+                return {"Name": name, "Driver": "local", "Mountpoint": f"/volumes/{name}"}
             case "GET", "events":
                 return self._logged(json.loads(query["filters"]), float(query["since"]))
             case _, "networks", *words:
                 return self._route_network(method, words, body)
             case "GET", "containers", "json":
-                return self._list(json.loads(query["filters"]), has_all="all" in query)
+                return self._list(json.loads(query.get("filters", "{}")), has_all="all" in query)
             case "POST", "containers", "create":
                 return await self._create(body, query["name"])
             case _, "containers", container_id, *action:

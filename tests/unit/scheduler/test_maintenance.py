@@ -131,16 +131,22 @@ def test_preferences_and_the_limit(world, monkeypatch):
 
 
 def test_a_rebalance_never_leaves_data_behind(world):
-    mount = {"type": "MOUNT_TYPE_VOLUME", "source": "data", "target": "/data"}
-    container = specs_pb2.ContainerSpec(image="app", mounts=[mount]).SerializeToString()
-    spec = world.spec("web", replicas=2)
-    spec = replace(spec, task=replace(spec.task, container=container))
+    spec = world.spec("web", replicas=2, volume="data")
     for labels in {}, {STICKY_LABEL: "true"}:
         crowd(world, labelled(spec, labels))
         with pytest.raises(PreconditionError, match="it is sticky"):
             moves(world)
     deploy(world, labelled(spec, {STICKY_LABEL: "false"}))
     assert moves(world) == [(2, "n2")]
+
+
+def test_a_rebalance_never_leaves_a_bind_mount_behind(world):
+    mount = {"type": "MOUNT_TYPE_BIND", "source": "/srv/db", "target": "/data"}
+    container = specs_pb2.ContainerSpec(image="app", mounts=[mount]).SerializeToString()
+    spec = world.spec("web", replicas=2)
+    crowd(world, replace(spec, task=replace(spec.task, container=container)))
+    with pytest.raises(PreconditionError, match="would leave /srv/db behind"):
+        moves(world)
 
 
 def test_a_rehearsal_predicts_a_drain_and_changes_nothing(world):

@@ -341,7 +341,7 @@ def test_a_lost_host_tells_which_tasks_were_replaced() -> None:
 
 
 def test_no_command_pins_a_slot_that_has_left_its_data_behind() -> None:
-    mount = specs_pb2.Mount(type=specs_pb2.MOUNT_TYPE_VOLUME, source="data", target="/data")
+    mount = specs_pb2.Mount(type=specs_pb2.MOUNT_TYPE_BIND, source="/srv/db", target="/data")
     task = TaskSpec(container=specs_pb2.ContainerSpec(mounts=[mount]).SerializeToString())
     items = replace(WEB, spec=replace(WEB.spec, task=task)), _task("a", W1, 1), _task("b", W1, 2)
     assert _state(*items)["problems"][0]["command"] == "swarm service update --sticky web"

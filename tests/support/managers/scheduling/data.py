@@ -21,7 +21,8 @@ def is_sticky(service):
     spec = service.spec
     if STICKY_LABEL in spec.annotations.labels:
         return is_labelled_sticky(service)
-    volumes = {mount.source for mount in container_of(spec.task).mounts} - {SHARED_VOLUME}
+    written = {mount.source for mount in container_of(spec.task).mounts if not mount.read_only}
+    volumes = {name for name in written - {SHARED_VOLUME} if not name.startswith("/")}
     is_lasting = any("{{" not in name for name in volumes)
     return bool(spec.replicated or spec.replicated_job) and is_lasting
 
