@@ -147,6 +147,13 @@ def test_a_rollback_returns_to_the_volume_that_an_update_has_dropped(world):
     assert places(world) == stored_homes(world) == {1: "n1"}
 
 
+def test_a_deployment_that_drops_its_volume_leaves_an_unavailable_home(world):
+    deploy(world, labelled(world.spec("web", volume="data"), DEPLOYED))
+    drain(world)
+    deploy(world, labelled(world.spec("web"), DEPLOYED))
+    assert places(world) == {1: "n2"}
+
+
 def test_the_limit_on_sticky_replicas_refuses_no_service_without_the_label(world, monkeypatch):
     monkeypatch.setattr(homes, "MAX_STICKY_SLOTS", 1)
     monkeypatch.setattr("manager.scheduler.context.MAX_AUTOMATIC_HOMES", 1)
