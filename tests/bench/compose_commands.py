@@ -1,4 +1,4 @@
-"""``swarm compose ps`` and ``logs`` on one host, beside Compose's.
+"""``swarm compose ps``, ``logs`` and ``exec`` on one host, beside Compose's.
 
 Each program has a host and an engine of its own. The project has three services, which have logged
 100 lines each, and ten releases. The time is measured on the host, from the start of the process.
@@ -25,7 +25,7 @@ from swarmctl.lab.engine import IMAGE, destroy_engines, missing_programs, start_
 ROUNDS = 20
 PATIENCE = 15.0
 TARGET = 1 / 3
-COMMANDS = ("ps", "logs")
+COMMANDS = ("ps", "logs", "exec -T web echo")
 
 _TIMED = 'began=$(date +%s%N); "$@" >/dev/null </dev/null && echo $(($(date +%s%N) - began))'
 
