@@ -260,7 +260,7 @@ def _require_replacement(world, old):
 
 
 def _require_others_go_on(world, host):
-    _create(world, host, "bystander")
+    _create(world, host, "bystander", revision=Revision(volume="own"))
     world.require_within(10, lambda: world.tasks("bystander", TaskState.RUNNING), rules.HELD_UP)
 
 
