@@ -34,11 +34,9 @@ def task_of(engine, service, other_than=""):
     return found[0]
 
 
+@pytest.mark.release
 @pytest.mark.timeout(1500)
-@pytest.mark.parametrize(
-    ("seed", "rounds"),
-    [(0, 1), *(pytest.param(seed, 2, marks=pytest.mark.release) for seed in (1, 2, 3))],
-)
+@pytest.mark.parametrize(("seed", "rounds"), [(0, 1), (1, 2), (2, 2), (3, 2)])
 def test_a_random_history(seed, rounds, tmp_path):
     with docker_lab("data", *HOSTS) as hosts:
         hosts.form(*HOSTS)
