@@ -138,7 +138,12 @@ def slow_to_find(*values):
         (Update, "completion", lambda *_: None, f"an update never ends|{waits.SILENT}"),
         (upkeep, "after_restart", lambda _, state, now: state, "restart|too fast"),
         (upkeep, "ended_unstarted", lambda _: False, "tasks are created too fast"),
-        (Slot, "stick", lambda *_: setattr(self, "stored_home", home), "leaves its data"),
+        (
+            Slot,
+            "stick",
+            lambda self, _, home: setattr(self, "stored_home", home),
+            "leaves its data",
+        ),
         (context, "must_stop_first", lambda _: False, "a volume has two writers"),
         (obstacles, "why_wait", lambda *_: {}, "a volume has two writers"),
         (slots, "has_run", lambda task: bool(task.node_id), "a home has no data"),
