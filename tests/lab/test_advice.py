@@ -92,7 +92,7 @@ def test_advice_about_services_and_settings(operator, tmp_path):
     for line in (
         "network create lobby",
         f"client-cert create --docker read-only --expiry 48h --out {tmp_path}/ci ci",
-        f"{idle} --name loose",
+        f"{create} --image unused --replicas 0 {shared} --name loose",
         f"{idle} --name eager {here} --update-order start-first",
         f"{idle} --name twins --sticky --replicas 2 --constraint node.hostname==none",
         f"{create} --name ruled --replicas 0 --network lobby -l overswarm.allow=none true",
