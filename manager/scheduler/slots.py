@@ -12,7 +12,6 @@ from typing import Any, Final, NamedTuple
 from manager.cluster.tasks import (
     ended_by_itself,
     has_run,
-    has_started,
     is_active,
     is_assigned,
     is_current,
@@ -150,7 +149,7 @@ class Slot:
         """
         self.stored_home = stored
         is_labelled = is_labelled_sticky(service.spec)
-        started = [task for task in self.tasks if has_started(task)]
+        started = [it for it in self.tasks if has_run(it) or it.status.state is TaskState.STARTING]
         if stored is not None and stored.node_id:
             self.home = stored.node_id
             self._review_home(service, stored, max(started, key=_evidence_of_data, default=None))
