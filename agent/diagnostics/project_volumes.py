@@ -11,7 +11,6 @@ from urllib.parse import quote
 import structlog
 
 from agent.engines.host import EnginePhase, HostEngine
-from agent.engines.volumes import find_volume
 from swarm.contract import TASK_LABEL
 from swarm.docker.replica_volumes import adopted_by
 from swarm.errors import SwarmError
@@ -72,9 +71,10 @@ async def _remove(engine: HostEngine, volume: ProjectVolume, project: str, deadl
         return "it is shared storage"
     if volume.project not in {"", project}:
         return f"it belongs to project {volume.project}"
-    adapter = await engine.require()
-    adopted = adopted_by(await find_volume(adapter, volume.name) or {})
-    names = [name for name in (adopted, volume.name) if name]  # A link goes last.
+    listed = (await engine.call("GET", "/volumes")).get("Volumes") or ()
+    existing = {entry["Name"]: entry for entry in listed}
+    adopted = adopted_by(existing.get(volume.name, {}))
+    names = [adopted, volume.name] if adopted in existing else [volume.name]  # A link goes last.
     users = await _users(engine, names)
     while any(map(_is_ended_task, users)) and asyncio.get_running_loop().time() < deadline:
         await asyncio.sleep(0.2)
@@ -86,8 +86,7 @@ async def _remove(engine: HostEngine, volume: ProjectVolume, project: str, deadl
     for container in users:
         await engine.call("DELETE", f"/containers/{container['Id']}")
     for name in names:
-        if await find_volume(adapter, name) is not None:
-            await engine.call("DELETE", f"/volumes/{quote(name, safe='')}")
+        await engine.call("DELETE", f"/volumes/{quote(name, safe='')}")
     log.info("volume.removed", volume=volume.name, project=project)
     return ""
 
