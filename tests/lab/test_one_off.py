@@ -150,7 +150,10 @@ def test_the_volume_of_a_service_without_tasks_is_found(site):
     site.shell("echo found | swarm service run idle.w1 sh -c 'cat >/n/note'")
     assert site.run("idle", "cat", "/n/note").stdout == "found\n"
     site.hosts.docker("m1", "volume", "create", "notes")
-    assert "may be on m1, w1: name a node" in site.run("idle", "echo").stderr
+    assert site.run("idle", "cat", "/n/note").stdout == "found\n", "w1 is its home now"
+    mount = "--mount=src=notes,dst=/n,readonly"
+    site.shell(f"docker service create -d --name=reader --replicas=0 {mount} busybox")
+    assert "may be on m1, w1: name a node" in site.run("reader", "echo").stderr
 
 
 def test_an_image_needs_no_shell_and_failures_are_explained(site):
