@@ -180,7 +180,9 @@ def test_the_nightly_job_removes_only_unused_images(hosts, tmp_path):
     tarfile.open(empty_image, "w").close()
     for engine in hosts.engines.values():
         engine.docker("import", str(client_image), "docker:28-cli")
-        engine.docker("import", str(empty_image), "unused")
+        engine.docker("import", str(empty_image), "only-here")
+        engine.docker("import", "--change=LABEL untagged=", str(empty_image))
+        assert engine.docker("images", "-q", "--filter=label=untagged").strip()
         engine.docker("volume", "create", "data")
 
     # The images of this test are new, and with "0s", Docker keeps those of the current second.
@@ -189,7 +191,8 @@ def test_the_nightly_job_removes_only_unused_images(hosts, tmp_path):
     assert "Total reclaimed space" in hosts.docker("m1", "service", "logs", "prune")
     for engine in hosts.engines.values():
         images = engine.docker("images", "--format={{.Repository}}").split()
-        assert "unused" not in images
+        assert not engine.docker("images", "-q", "--filter=label=untagged").strip()
+        assert "only-here" in images
         assert "busybox" in images
         assert "data" in engine.docker("volume", "ls", "-q").split()
 
