@@ -31,7 +31,7 @@ class Code(StrEnum):
 
 
 class Loss(StrEnum):
-    """A protection that a migration would end. The playbook stops unless the user accepts it."""
+    """A protection that a migration would end. It stops unless the user accepts that."""
 
     ENCRYPTION = "encryption"
     AUTHORIZATION = "authorization"

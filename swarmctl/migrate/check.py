@@ -38,7 +38,7 @@ class CheckFailedError(PreconditionError):
 def check_files(directory: Path, ask_key: Callable[[], str], networks: NetworkChoice) -> Report:
     """Check a Docker manager's state directory, calling ``ask_key`` if it needs an unlock key."""
     report, _ = _convert(directory, ask_key, networks)
-    return _concluded(report)
+    return _concluded(report, ())
 
 
 def _convert(
@@ -95,7 +95,7 @@ def check_swarm(
             finding |= {"Severity": "warning", "LateAdvice": late_advice}
         findings.append(finding)
     lines = [*announce(plan), *network_defaults.announce(plan.networks.defaults)]
-    return _concluded(report | {"Findings": findings, "Plan": lines})
+    return _concluded(report | {"Findings": findings, "Plan": lines}, plan.accepted_losses)
 
 
 def check_host(rehearsal: Rehearsal, plan: Plan) -> Report:
@@ -115,7 +115,7 @@ def check_host(rehearsal: Rehearsal, plan: Plan) -> Report:
         findings += _host_changes(docker, plan)
     else:
         findings += check_worker(rehearsal, plan)["Findings"]
-    return _concluded({"Findings": findings, "Plan": list(announce(plan))})
+    return _concluded({"Findings": findings, "Plan": list(announce(plan))}, plan.accepted_losses)
 
 
 def check_worker(rehearsal: Rehearsal, plan: Plan) -> Report:
@@ -136,7 +136,7 @@ def check_worker(rehearsal: Rehearsal, plan: Plan) -> Report:
     )
     findings += _default_options(rehearsal.docker, plan, described)
     findings += _host_changes(rehearsal.docker, plan)
-    return _concluded({"Findings": findings})
+    return _concluded({"Findings": findings}, plan.accepted_losses)
 
 
 def _default_options(
@@ -246,7 +246,16 @@ def _election_stops_tasks(
         )
 
 
-def _concluded(report: Report) -> Report:
+def _concluded(report: Report, accepted_losses: Collection[str]) -> Report:
+    """Decide whether the migration may begin. It may end only the protections that are accepted."""
+    for finding in report["Findings"]:
+        loss = finding.get("Loss")
+        if loss and loss not in accepted_losses and finding["Severity"] != "error":
+            finding["Severity"] = "error"
+            finding["Problem"] += (
+                f". To accept that, add --accept-loss {loss}"
+                f" (in the playbook, add {loss} to overswarm_accepted_losses)"
+            )
     report["Findings"].sort(key=lambda finding: finding["Severity"])
     report["Ready"] = all(finding["Severity"] != "error" for finding in report["Findings"])
     return report

@@ -26,12 +26,9 @@ from swarmctl.migrate.plan import migrate_command
 
 _OUR_SOCKET: Final = f"{RUN_DIR}/{DOCKER_SOCKET}"
 _OUR_GROUPS: Final = ("root", "docker", "swarm")
-_OWN_TIMING: Final = "nothing: Overswarm's managers have their own timing"
 _ENGINE_ONLY: Final = {
     "metrics-addr": "scrape the metrics of Overswarm's daemon too",
     "network-control-plane-mtu": "run 'swarm doctor' afterwards, which tests the paths",
-    "swarm-raft-election-tick": _OWN_TIMING,
-    "swarm-raft-heartbeat-tick": _OWN_TIMING,
 }
 """The settings that no longer affect the swarm, each with its advice."""
 
@@ -58,7 +55,7 @@ def findings(docker: Docker, plan: Plan) -> Iterator[Finding]:
                 problem = f"Docker's API on {address} will serve the engine, but not the swarm"
                 advice = f"let the swarm's clients use {_OUR_SOCKET}"
                 yield node.warning(Code.API_ACCESS, problem, advice)
-        command = migrate_command(plan.networks, drain=plan.drains)
+        command = migrate_command(plan.networks, plan.accepted_losses, drain=plan.drains)
         yield from tls_port.findings(info, dockerd, command, restarts_engine=plan.adopts)
         for path in dockerd.edited_files() if plan.adopts else ():
             problem = f"{path} has changed since Docker started, and the migration applies it"

@@ -42,7 +42,13 @@ UNDOING: Final = "this host is going back to Docker: run 'swarm migrate undo' to
 
 
 def migrate(
-    host: Host, *, drain: bool, force: bool, networks: NetworkChoice, accept: bool = False
+    host: Host,
+    *,
+    drain: bool,
+    force: bool,
+    networks: NetworkChoice,
+    losses: tuple[str, ...] = (),
+    accept: bool = False,
 ) -> Record:
     """Migrate this host, or resume an interrupted migration.
 
@@ -51,6 +57,7 @@ def migrate(
         drain: replace its tasks instead of adopting them.
         force: drain even if data or services may be lost, and do not wait for replacements.
         networks: the networks that the user wants bridged or routed.
+        losses: the protections that the migration may end.
         accept: finish without comparing the inventory.
 
     Raises:
@@ -66,7 +73,7 @@ def migrate(
     if record is not None and record.undoing:
         raise PreconditionError(UNDOING)
     if record is None or not host.journal.aside.exists():
-        record = _prepare(host, record, drain=drain, force=force, networks=networks)
+        record = _prepare(host, record, drain=drain, force=force, networks=networks, losses=losses)
     plan = host.journal.load_plan()
     if not record.manager:
         bridging.require_no_choice(networks)
@@ -118,7 +125,13 @@ def runs_our_agent(node: Node) -> bool:
 
 
 def _prepare(
-    host: Host, earlier: Record | None, *, drain: bool, force: bool, networks: NetworkChoice
+    host: Host,
+    earlier: Record | None,
+    *,
+    drain: bool,
+    force: bool,
+    networks: NetworkChoice,
+    losses: tuple[str, ...],
 ) -> Record:
     if earlier is not None and earlier.joined:
         raise PreconditionError("this host has already been migrated")
@@ -129,7 +142,7 @@ def _prepare(
         raise PreconditionError(
             "Overswarm and Docker are both running as this node: stop one of them"
         )
-    plan = make_plan(host.docker, drain=drain, networks=networks)
+    plan = make_plan(host.docker, drain=drain, networks=networks, losses=losses)
     rehearsal = Rehearsal(host.docker, host.daemon.info().state_dir)
     if record.manager:
         report = takeover.check(host, record, plan, rehearsal, force=force)

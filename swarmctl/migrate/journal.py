@@ -98,6 +98,7 @@ class Plan:
         delayed: the services that have a task on this host that waits to be started.
         mesh_subnets: the ingress subnets, if this host takes over a swarm that uses the mesh.
         restart_policies: those of stopped containers, which are off while Docker restarts.
+        accepted_losses: the protections that the migration may end; see ``Loss``.
     """
 
     before: Inventory = field(default_factory=Inventory)
@@ -117,6 +118,7 @@ class Plan:
     delayed: tuple[str, ...] = ()
     mesh_subnets: tuple[str, ...] = ()
     restart_policies: tuple[RestartPolicy, ...] = ()
+    accepted_losses: tuple[str, ...] = ()
 
     @property
     def adopts(self) -> bool:

@@ -38,7 +38,9 @@ KEEPS_TEMPORARY: Final = (24, 0, 9)
 """First Docker version in which ``docker run --rm`` containers survive a live-restore restart."""
 
 
-def make_plan(docker: Docker, *, drain: bool, networks: NetworkChoice) -> Plan:
+def make_plan(
+    docker: Docker, *, drain: bool, networks: NetworkChoice, losses: tuple[str, ...]
+) -> Plan:
     """Plan this host's migration. With ``drain``, its tasks are replaced instead of adopted."""
     sockets = []
     with contextlib.suppress(HostError):  # the check reports that
@@ -46,6 +48,7 @@ def make_plan(docker: Docker, *, drain: bool, networks: NetworkChoice) -> Plan:
     containers = inventory.read_containers(docker, sockets)
     before = Inventory(containers=containers, plain_docker=plain_docker.sees(docker))
     plan = Plan(before=before, drains=drain, redirects_socket=plain_docker.can_redirect(docker))
+    plan.accepted_losses = losses
     plan.networks = replace(
         bridging.complete(networks, docker), defaults=network_defaults.in_effect(docker)
     )
@@ -139,13 +142,15 @@ def _open_paths(
     return answering
 
 
-def migrate_command(networks: NetworkChoice, *, drain: bool) -> str:
+def migrate_command(networks: NetworkChoice, losses: Iterable[str], *, drain: bool) -> str:
     """Return the command that migrates this host with the options that were checked."""
     words = ["swarm", "migrate", *(["--drain"] if drain else [])]
     for name in networks.bridged:
         words += ["--bridged", name]
     for name in networks.routed:
         words += ["--routed", name]
+    for loss in losses:
+        words += ["--accept-loss", loss]
     return shlex.join(words)
 
 

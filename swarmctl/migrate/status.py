@@ -12,7 +12,9 @@ from swarmctl.migrate.plan import make_plan
 from swarmctl.migrate.rehearsal import Rehearsal
 
 
-def host_status(rehearsal: Rehearsal, *, drain: bool, networks: NetworkChoice) -> Report:
+def host_status(
+    rehearsal: Rehearsal, *, drain: bool, networks: NetworkChoice, losses: tuple[str, ...]
+) -> Report:
     """Report this host's migration progress.
 
     Before the migration, this also checks the host and, on the leader, the whole swarm.
@@ -38,7 +40,7 @@ def host_status(rehearsal: Rehearsal, *, drain: bool, networks: NetworkChoice) -
         }
     require_active(swarm)
     node_id = swarm["NodeID"]
-    plan = make_plan(docker, drain=drain, networks=networks)
+    plan = make_plan(docker, drain=drain, networks=networks, losses=losses)
     started = record is not None and record.node_id == node_id
     takes_over = swarm["ControlAvailable"] and (
         started or docker.call("GET", f"/nodes/{node_id}")["ManagerStatus"].get("Leader", False)

@@ -98,7 +98,7 @@ def test_one_host_is_migrated_reboots_and_goes_back(host, controller):
     refusal = controller.play(
         "migrate", [host], fails=True, overswarm_accepted_losses=["encryption"]
     )
-    assert "adding firewall to the list overswarm_accepted_losses" in refusal
+    assert "add firewall to overswarm_accepted_losses" in refusal
     assert "Started: false" in host.run("swarm migrate status")
 
     before = host.run(KEPT)

@@ -180,8 +180,14 @@ def test_a_swarm_of_one_host_keeps_its_containers(tmp_path: Path) -> None:
 
         rule = "DOCKER-USER -o docker_gwbridge -p tcp --dport 7000 -j DROP"
         cluster.lab.run("m1", "iptables", "-w", "-I", *rule.split()).check_returncode()
-        check = swarm.migrate("m1", "check")
-        assert "-I DOCKER-USER 1 -o ovmesh0 -p tcp -m tcp --dport 7000 -j DROP" in check
+        refusal = swarm.migrate("m1", "--accept-loss", "encryption", status=2)
+        assert "add --accept-loss firewall" in refusal
+        check = swarm.migrate("m1", "check", "--accept-loss", "firewall")
+        assert "Next, on this host: swarm migrate --accept-loss firewall" in check
+        # With the copy that the refusal prints, the migration needs no option.
+        copy = "DOCKER-USER 1 -o ovmesh0 -p tcp -m tcp --dport 7000 -j DROP"
+        assert f"-I {copy}" in refusal
+        cluster.lab.run("m1", "iptables", "-w", "-I", *copy.split()).check_returncode()
         assert "daemon.json has live-restore" in check
         assert "get a new container on this host: shop_proxy." in check
 

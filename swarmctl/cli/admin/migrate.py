@@ -20,6 +20,7 @@ from swarm.client import connect
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.process.daemon_socket import DaemonUnreachableError, socket_path
 from swarm.process.log import configure
+from swarm.reports.migration import Loss
 from swarm.util.text import first_line
 from swarmctl.cli.parsing.groups import Group
 from swarmctl.cli.parsing.options import add_options, flag, is_given, option, repeatable
@@ -68,6 +69,11 @@ _KINDS: Final = (
     repeatable("--routed", "Make this network routed, whatever its containers are", "NETWORK"),
 )
 _FORCE: Final = flag("--force", "Drain although tasks may lose their data or have no replacement")
+_LOSSES: Final = repeatable(
+    "--accept-loss, losses",
+    "Migrate although this protection ends",
+    type=click.Choice([loss.value for loss in Loss]),
+)
 _ACCEPT: Final = flag("--accept", "Finish although containers or services differ from before")
 _FORMAT: Final = option(
     "-f, --format, form", "Output format", type=click.Choice(["text", "json"]), default="text"
@@ -82,7 +88,7 @@ _TIMEOUT: Final = option(
 
 
 @click.group(cls=Group, invoke_without_command=True, subcommand_metavar="[COMMAND]")
-@add_options((*_COMMON, _TIMEOUT, _DRAIN, _FORCE, *_KINDS, _ACCEPT))
+@add_options((*_COMMON, _TIMEOUT, _DRAIN, _FORCE, *_KINDS, _LOSSES, _ACCEPT))
 @click.pass_context
 def migrate(
     ctx: click.Context,
@@ -91,6 +97,7 @@ def migrate(
     force: bool,
     bridged: tuple[str, ...],
     routed: tuple[str, ...],
+    losses: tuple[str, ...],
     accept: bool,
     **flags: Any,
 ) -> int:
@@ -124,7 +131,7 @@ def migrate(
     with _host(ctx.obj, **flags) as host:
         try:
             record = forward.migrate(
-                host, drain=drain, force=force, networks=networks, accept=accept
+                host, drain=drain, force=force, networks=networks, losses=losses, accept=accept
             )
         except DiffersError as failed:
             _exit_with_differences(failed)
@@ -152,7 +159,7 @@ def migrate(
 
 
 @migrate.command()
-@add_options((*_COMMON, _DRAIN, _FORCE, *_KINDS))
+@add_options((*_COMMON, _DRAIN, _FORCE, *_KINDS, _LOSSES))
 @option(
     "--docker-dir",
     "Check this copy of /var/lib/docker/swarm, without asking Docker",
@@ -170,6 +177,7 @@ def check(
     force: bool,
     bridged: tuple[str, ...],
     routed: tuple[str, ...],
+    losses: tuple[str, ...],
     docker_dir: Path | None,
     form: str,
 ) -> int:
@@ -187,7 +195,13 @@ def check(
     ask_key = _key_source(key_file)
     networks = choice_of(bridged, routed)
     if docker_dir is not None:
-        for name in filter(is_given, ("engine", "drain", "force")):
+        given = {
+            "engine": is_given("engine"),
+            "drain": drain,
+            "force": force,
+            "accept-loss": losses,
+        }
+        for name in filter(given.get, given):
             print_warning(f"--{name} has no effect with --docker-dir, which checks only the files")
         report = check_files(docker_dir, ask_key, networks)
     else:
@@ -200,7 +214,7 @@ def check(
         if record and not record.is_obsolete(swarm) and (record.undoing or journal.aside.exists()):
             raise PreconditionError(_progress_of(record))
         require_active(swarm)
-        plan = make_plan(docker, drain=drain, networks=networks)
+        plan = make_plan(docker, drain=drain, networks=networks, losses=losses)
         if swarm["ControlAvailable"]:
             get_key = ask_key if key_file else docker.unlock_key
             report = check_swarm(rehearsal, get_key, plan, force=force)
@@ -210,12 +224,12 @@ def check(
     if form == "json":
         click.echo(json.dumps(report, indent=2))
     else:
-        _print_report(report, migrate_command(networks, drain=drain))
+        _print_report(report, migrate_command(networks, losses, drain=drain))
     return 0 if report["Ready"] else NOT_READY
 
 
 @migrate.command()
-@add_options((_ENGINE, _DRAIN, *_KINDS, _FORMAT))
+@add_options((_ENGINE, _DRAIN, *_KINDS, _LOSSES, _FORMAT))
 @click.pass_obj
 def status(
     daemon: str | None,
@@ -223,6 +237,7 @@ def status(
     drain: bool,
     bridged: tuple[str, ...],
     routed: tuple[str, ...],
+    losses: tuple[str, ...],
     form: str,
 ) -> int:
     """Show this host's migration progress and any obstacles. Nothing is changed.
@@ -235,7 +250,7 @@ def status(
 
     _require_root()
     networks = choice_of(bridged, routed)
-    report = host_status(_rehearsal(daemon, engine), drain=drain, networks=networks)
+    report = host_status(_rehearsal(daemon, engine), drain=drain, networks=networks, losses=losses)
     if form == "json":
         click.echo(json.dumps(report, indent=2))
     else:

@@ -117,7 +117,8 @@ def _differences(table: Filter, flow: _Flow) -> Iterator[Check]:
         drops = [rule for rule in drops if ours[rule]]
     # Report the last rule first, so that one command does not shift the position in the next.
     for rule in reversed(_unmatched(dockers, flow.dockers, ours, flow.ours)):
-        if rule.target in {ACCEPT, RETURN}:
+        closes = _may_drop(table, rule, flow.dockers)
+        if not closes:
             if not drops:
                 continue
             effect = "published ports may be cut off"
@@ -127,15 +128,49 @@ def _differences(table: Filter, flow: _Flow) -> Iterator[Check]:
             effect = "closed ports may be open"
         text = f"{table.describe(rule)} matches only Docker Swarm's routing mesh, so {effect}"
         check = warning("firewall", text, _copy_advice(table, rule, flow.ours))
-        yield replace(check, opens_ports=rule.target not in {ACCEPT, RETURN})
+        yield replace(check, opens_ports=closes)
     for rule in _unmatched(drops, flow.ours, dockers, flow.dockers):
-        exemptions = [condition for condition in rule.conditions if condition.negated]
-        if any(condition.holds(flow.dockers) is False for condition in exemptions):
+        if _excludes(rule, flow.dockers):
             yield warning(
                 "firewall",
                 f"{table.describe(rule)} exempts only Docker Swarm's routing mesh",
                 f"also exempt the interface {MESH_DEVICE}, or the address {MESH_ADDRESS}",
             )
+    if not flow.is_reply:
+        yield from _bypassed_drops(table, flow)
+
+
+def _bypassed_drops(table: Filter, flow: _Flow) -> Iterator[Check]:
+    """Report a rule that admits everything but Docker's mesh, and so lets ours skip a drop."""
+    ours = table.walk(flow.ours)
+    admitting = [rule for rule in ours if rule.target in {ACCEPT, RETURN}]
+    bypass = next((rule for rule in admitting if _excludes(rule, flow.dockers)), None)
+    if bypass is None:
+        return
+    for rule in table.walk(flow.dockers):
+        if rule.target != DROP or rule in ours or not rule.may_match(flow.ours):
+            continue
+        if not any(_is_substitute(other, flow.ours, rule, flow.dockers) for other in ours):
+            check = warning(
+                "firewall",
+                f"{table.describe(bypass)} lets the routing mesh bypass {table.describe(rule)},"
+                " so closed ports may be open",
+                f"before the first of them, repeat the restriction for the interface {MESH_DEVICE}",
+            )
+            yield replace(check, opens_ports=True)
+            return
+
+
+def _may_drop(table: Filter, rule: Rule, packet: Packet) -> bool:
+    """Return whether a rule, or the chain that it leads to, may drop a packet."""
+    if rule.target in table.chains and not rule.is_goto:
+        return table.starting_at(rule.target).verdict(packet) != ACCEPT
+    return rule.target not in {ACCEPT, RETURN}
+
+
+def _excludes(rule: Rule, packet: Packet) -> bool:
+    """Return whether a negated condition keeps a rule from matching a packet."""
+    return any(item.negated and item.holds(packet) is False for item in rule.conditions)
 
 
 def _unmatched(

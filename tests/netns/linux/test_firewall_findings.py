@@ -80,6 +80,9 @@ def test_the_names_are_the_agents():
         iptables("DOCKER-USER -i docker_gwbridge -d 10.0.0.0/8 -j DROP"),
         iptables("DOCKER-USER -o ovmesh0 -p tcp --dport 5432 -j DROP"),
         iptables("DOCKER-USER -p udp -m comment --comment 'not -o docker_gwbridge' -j DROP"),
+        "iptables-nft -N COUNT; iptables-nft -A COUNT -j LOG"
+        + iptables("DOCKER-USER -o docker_gwbridge -j COUNT"),
+        iptables("DOCKER-USER -p tcp --dport 25 -j DROP", "DOCKER-USER ! -o docker+ -j RETURN"),
         nft("oifname @bridges accept; ct status dnat accept"),
         nft("iifname eth0 goto web"),
         nft("ip6 daddr != 2001:db8::/32 drop; reject with icmpv6 no-route; accept"),
@@ -143,9 +146,20 @@ def test_a_rule_is_named_with_the_command_that_cures_it(rules, text, fix):
     sh(rules)
     (finding,) = findings()
     assert text in finding.text
+    assert finding.opens_ports == (text == "may be open")
     assert fix in finding.fix
     assert not re.search(r"{[^}]*\*", finding.fix), "nftables 1.0.2 has no wildcards in sets"
     sh(finding.fix.partition(": ")[2])
+    assert findings() == []
+
+
+def test_a_drop_that_only_dockers_mesh_reaches_opens_ports_until_it_is_repeated():
+    drop = "-i eth0 -p tcp --dport 5432 -j DROP"
+    sh(iptables("DOCKER-USER ! -o docker_gwbridge -j RETURN", f"DOCKER-USER {drop}"))
+    (finding,) = findings()
+    assert finding.opens_ports
+    assert "for the interface ovmesh0" in finding.fix
+    sh(f"iptables-nft -I DOCKER-USER -o ovmesh0 {drop}")
     assert findings() == []
 
 

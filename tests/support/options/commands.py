@@ -20,7 +20,10 @@ READ_ONLY = (
 
 UNTRIED = {
     # They need a Docker swarm; tests/interop/test_migrate*.py and test_rehearsal.py use them.
-    "migrate": "--accept --bridged --drain --engine --force --routed --timeout --unlock-key-file",
+    "migrate": (
+        "--accept --accept-loss --bridged --drain --engine --force --routed --timeout"
+        " --unlock-key-file"
+    ),
     "migrate undo": "--accept --engine --force --timeout --unlock-key-file --yes",
     # They need etcd, as in tests/lab/test_etcd.py.
     "init": "--log --log-cert",

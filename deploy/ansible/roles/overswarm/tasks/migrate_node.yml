@@ -4,7 +4,7 @@
       ansible.builtin.include_tasks: secret_command.yml
       vars: &migration
         overswarm_command: >-
-          {{ ['swarm', 'migrate', '--timeout=' ~ overswarm_timeout] + overswarm_drain_option
+          {{ ['swarm', 'migrate', '--timeout=' ~ overswarm_timeout] + overswarm_host_options
              + (overswarm_network_options if inventory_hostname in groups.overswarm_first else [])
              + (['--unlock-key-file=-'] if overswarm_unlock_key else []) }}
         overswarm_input: "{{ overswarm_unlock_key }}"

@@ -12,7 +12,7 @@
 
 - name: Check the host, and on the leader the swarm
   ansible.builtin.command:
-    argv: "{{ ['swarm', 'migrate', 'status', '--format=json'] + overswarm_drain_option }}"
+    argv: "{{ ['swarm', 'migrate', 'status', '--format=json'] + overswarm_host_options }}"
   register: overswarm_answer
   changed_when: false
   failed_when: overswarm_answer.rc not in [0, 2]
@@ -25,19 +25,6 @@
   ansible.builtin.debug:
     msg: "{{ overswarm_status.Findings + overswarm_status.Plan }}"
   failed_when: not overswarm_status.Ready
-
-- name: Stop before a protection is lost
-  ansible.builtin.assert:
-    that: overswarm_losses | length == 0
-    fail_msg: >-
-      The migration would end a protection: {{ overswarm_losses | map(attribute='Problem') | join('; ') }}.
-      Follow the advice above, or accept that by adding
-      {{ overswarm_losses | map(attribute='Loss') | unique | join(' and ') }} to the list overswarm_accepted_losses.
-    quiet: true
-  vars:
-    overswarm_losses: >-
-      {{ overswarm_status.Findings | selectattr('Loss', 'defined')
-         | rejectattr('Loss', 'in', overswarm_accepted_losses) | list }}
 
 # An election may follow an interrupted takeover, which must continue where it began.
 - name: Choose the host that takes the swarm over
@@ -56,7 +43,7 @@
     - name: Repeat the check
       ansible.builtin.command:
         argv: >-
-          {{ ['swarm', 'migrate', 'status', '--format=json'] + overswarm_drain_option
+          {{ ['swarm', 'migrate', 'status', '--format=json'] + overswarm_host_options
              + overswarm_network_options }}
       register: overswarm_answer
       changed_when: false

@@ -16,7 +16,9 @@ overswarm_package: "{{ (overswarm_packages ~ '/' ~ overswarm_files[overswarm_for
 overswarm_existing_managers: >-
   {{ groups.managers | map('extract', hostvars) | rejectattr('overswarm_info.Swarm', 'eq', 'inactive')
      | map(attribute='inventory_hostname') | list }}
-overswarm_drain_option: "{{ ['--drain'] if overswarm_drain | bool else [] }}"
+overswarm_host_options: >-
+  {{ (['--drain'] if overswarm_drain | bool else [])
+     + overswarm_accepted_losses | map('regex_replace', '^', '--accept-loss=') | list }}
 # The networks on which the hosts have found standalone containers with NET_ADMIN.
 overswarm_needs_bridge: >-
   {{ overswarm_nodes | map('extract', hostvars, ['overswarm_status', 'Findings']) | flatten
