@@ -13,6 +13,7 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,7 @@ from swarm.ssh.address import is_remote
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy import compat_compose
 from swarmctl.cli.deploy.proxies import proxy_variables
+from swarmctl.cli.deploy.replaced_env import refuse_readers
 from swarmctl.cli.deploy.selection import Selection
 from swarmctl.cli.docker_command import docker_environment
 from swarmctl.cli.printing.output import print_warning
@@ -67,6 +69,8 @@ class Compose:
             config = self._config(self._selection.arguments(), self._stdin)
         self._complete(config, probe.result())
         directory = self._selection.directory()
+        if replaced := self._selection.replaced_env_files():
+            refuse_readers(self._selection, replaced, config, self._service_env_files())
         contents = {}
         modes = {}
         for service in (config.get("services") or {}).values():
@@ -184,6 +188,20 @@ class Compose:
                 if mount.get("bind") is not None:
                     mount["bind"].setdefault("create_host_path", creates_by_default)
 
+    def _service_env_files(self) -> dict[str, list[str]]:
+        """Return the paths in each service's ``env_file``, which Compose normally leaves out."""
+        config = partial(self._config, self._selection.arguments(), self._stdin, is_quiet=True)
+        with contextlib.suppress(InvalidArgumentError):
+            return _env_files(config(options=["--no-env-resolution"]))
+        # Older releases of Compose lack that option.
+        directory = self._selection.directory()
+        found = _env_files(config(options=["--no-interpolate"], is_quiet=False))
+        for paths in found.values():
+            for index, path in enumerate(paths):
+                if "$" in (name := path.removeprefix(f"{directory}/")):
+                    paths[index] = str(Path(directory, self._interpolate(name)))
+        return found
+
     def _resolve(
         self, service: Json, env_files: Sequence[str], environment: Mapping[str, str] | None = None
     ) -> Json:
@@ -260,7 +278,10 @@ class Compose:
         Compose interpolates a small document, because ``config --environment`` is ambiguous for
         values with several lines.
         """
-        service = {"image": "unused", "environment": {"VALUE": "${" + name + ":-}"}}
+        return self._interpolate("${" + name + ":-}")
+
+    def _interpolate(self, text: str) -> str:
+        service = {"image": "unused", "environment": {"VALUE": text}}
         value: str = self._resolve(service, self._selection.env_files)["environment"]["VALUE"]
         return value
 
@@ -277,6 +298,13 @@ class Compose:
         }
         values = self._resolve(service, [*env_files, path], environment).get("environment", {})
         return {name: value for name, value in values.items() if value != _UNSET}
+
+
+def _env_files(config: Json) -> dict[str, list[str]]:
+    return {
+        key: [file if isinstance(file, str) else file["path"] for file in item.get("env_file", ())]
+        for key, item in (config.get("services") or {}).items()
+    }
 
 
 def _mounted_files(config: Json) -> list[FileName]:

@@ -73,6 +73,22 @@ class Selection:
         except (OSError, UnicodeError):
             return True
 
+    def named_env_files(self) -> list[str]:
+        """Return the files of variables that Compose reads instead of ``.env``."""
+        from_variable = os.environ.get("COMPOSE_ENV_FILES", "").split(",")
+        return list(self.env_files or filter(None, from_variable))
+
+    def replaced_env_files(self) -> list[Path]:
+        """Return the ``.env`` files that Compose would read if no other files were named."""
+        if not (named := [Path(name) for name in self.named_env_files()]):
+            return []
+        defaults = dict.fromkeys([Path(self.directory(), ".env"), Path.cwd() / ".env"])
+        return [
+            default
+            for default in defaults
+            if default.is_file() and not any(is_same_file(default, file) for file in named)
+        ]
+
     def given_name(self) -> str | None:
         """Return the name in ``-p`` or the process's variables, which no file can override."""
         return self.project_name or os.environ.get("COMPOSE_PROJECT_NAME") or None
@@ -101,6 +117,14 @@ class Selection:
             return None
         name = match["name"] or Path(self.directory()).name
         return name if re.fullmatch(_NAME, name) else None
+
+
+def is_same_file(first: Path, second: Path) -> bool:
+    """Return whether two paths lead to one file that exists."""
+    try:
+        return first.samefile(second)
+    except OSError:
+        return False
 
 
 def _text(file: Path) -> str:
