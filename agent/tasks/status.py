@@ -7,6 +7,7 @@ from typing import Final
 
 from agent.tasks.container import Observed
 from swarm.model import ContainerStatus, Task, TaskState, TaskStatus
+from swarm.reports.task_errors import UNHEALTHY
 from swarm.specs import restart_policy_of
 
 MESSAGES: Final = {
@@ -42,7 +43,7 @@ def outcome_of(observed: Observed) -> tuple[TaskState, str]:
 
 def unhealthy_error(observed: Observed | None, output: str) -> str:
     """Return the error of a task that was stopped because of its health check's ``output``."""
-    cause = "dockerexec: unhealthy container"  # Monitoring tools match this text.
+    cause = UNHEALTHY
     if observed is not None and observed.exit_code:
         cause = f"task: non-zero exit ({observed.exit_code}): {cause}"
     return f"{cause}\n{output}".strip()

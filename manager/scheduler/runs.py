@@ -14,6 +14,7 @@ from swarm.contract import TIMEOUT_LABEL
 from swarm.docker.jobs import job_size
 from swarm.model import JobStatus, Service, SlotState, Task, TaskState
 from swarm.reports.job_health import is_scheduled
+from swarm.reports.task_errors import shareable_error
 from swarm.specs import restart_policy_of
 from swarm.util.durations import SECOND
 
@@ -111,7 +112,8 @@ class Runs:
             return slot.new.error if slot.new else ""
         task = max(tasks, key=status_time)
         node = self._view.nodes.get(task.node_id)
-        return f"on {name_of(node) or node.id}: {task.status.err}" if node else task.status.err
+        error = shareable_error(task.status)
+        return f"on {name_of(node) or node.id}: {error}" if node else error
 
     def _wake(self, time: int | None) -> None:
         if time is not None and time > self._now:

@@ -6,4 +6,5 @@ assess services. ``mesh`` has the addresses of the routing mesh, and ``restore``
 a restore. ``session`` explains why a node is not connected. ``rollout`` is the scheduler's report
 on the progress of a service. ``overlaps`` describes networks that share addresses.
 ``migration`` has the codes of a migration's check, and ``stats`` the resource usage of tasks.
+``task_errors`` removes the output of health checks from errors.
 """

@@ -1,7 +1,7 @@
 """Makes a bug report archive with the daemon's log and the state of the host and cluster.
 
-The archive omits keys, tokens, and the environment and arguments of containers. As a second line of
-defence, all content passes through :func:`redact`.
+The archive omits keys, tokens, and the environment, arguments and output of containers. As a second
+line of defence, all content passes through :func:`redact`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import subprocess
 import tarfile
 import time
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,6 +28,7 @@ from swarm.contract import DAEMON_CONFIG, SWARM_CONFIG
 from swarm.errors import SwarmError
 from swarm.linux.netns import in_netns
 from swarm.linux.nftables import Nftables
+from swarm.reports.task_errors import shareable_error, without_output
 from swarmctl.diagnose.check import Check
 from swarmctl.diagnose.local import netstate
 from swarmctl.diagnose.output import as_json
@@ -78,7 +80,8 @@ def make_bundle(client: Client, checks: Iterable[Check], run_dir: Path) -> bytes
 
 def _contents(client: Client, checks: Iterable[Check], run_dir: Path) -> Iterator[tuple[str, str]]:
     """Yield the name and text of each file in the archive."""
-    yield "doctor.json", _json(list(map(as_json, checks)))
+    findings = (replace(check, text=without_output(check.text)) for check in checks)
+    yield "doctor.json", _json(list(map(as_json, findings)))
     for name, question in _QUESTIONS.items():
         try:
             yield f"{name}.json", _json(question(client))
@@ -104,7 +107,7 @@ def _contents(client: Client, checks: Iterable[Check], run_dir: Path) -> Iterato
         if router.name == "ipsec":
             enter = shlex.join(["nsenter", f"--net={router}", "sh", "-c", IPSEC_COMMAND])
             yield "routers/ipsec/policies.txt", _run(enter)
-    yield "log.txt", _log(run_dir)
+    yield "log.txt", "\n".join(map(without_output, _log(run_dir).split("\n")))
 
 
 def _json(content: Any) -> str:
@@ -156,7 +159,8 @@ def _log(run_dir: Path) -> str:
         log = Path(f"/proc/{pid}/fd/1").resolve()
         if log.is_file():
             with log.open("rb") as file:
-                file.seek(max(0, log.stat().st_size - MAX_TEXT))
+                if file.seek(max(0, log.stat().st_size - MAX_TEXT)):
+                    file.readline()  # The rest of a line does not show what must be removed.
                 return file.read().decode(errors="replace")
     except (OSError, ValueError):
         pass  # the daemon is not running
@@ -215,7 +219,7 @@ def _tasks(client: Client) -> Any:
             "node": task.node_id,
             "desired": task.desired_state.name,
             "state": task.status.state.name,
-            "error": task.status.err,
+            "error": shareable_error(task.status),
             "addresses": [
                 address for attachment in task.networks for address in attachment.addresses
             ],

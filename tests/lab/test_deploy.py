@@ -336,6 +336,9 @@ def test_a_failed_deployment_shows_the_output_of_the_health_check(hosts, tmp_pat
     (tmp_path / "compose.yaml").write_text(FAILING + strict + check)
     failure = run(hosts, tmp_path, "COMMAND='sleep 1000' swarm deploy -p ill", status=1)
     assert "unhealthy container no database" in failure
+    run(hosts, tmp_path, "swarm doctor --bundle report.tgz; tar -xzOf report.tgz >all")
+    bundle = (tmp_path / "all").read_text()
+    assert ("unhealthy container" in bundle, "no database" in bundle) == (True, False)
 
 
 @pytest.mark.release

@@ -20,6 +20,7 @@ from swarm.reports.homes import status_of
 from swarm.reports.job_health import failure_of, is_scheduled, last_success
 from swarm.reports.restore import replace_command
 from swarm.reports.rollout import OBSTACLES, RolloutPhase, RolloutReport, SlotPhase, WaitCause
+from swarm.reports.task_errors import shareable_error
 from swarm.reports.writers import two_writers
 from swarm.settings.addressing import FALLBACK, has_fallback
 from swarm.settings.allowlists import effective_key
@@ -158,7 +159,7 @@ def _judge_missing(facts: ClusterFacts, service: Service, text: str) -> Check:
     latest = max(errors, key=lambda status: status.timestamp or 0, default=None)
     report = facts.rollouts.get(service.id)
     has_failed = report is not None and report.phase is RolloutPhase.FAILED
-    details = [] if latest is None else [f"last error: {latest.err}"]
+    details = [] if latest is None else [f"last error: {shareable_error(latest)}"]
     if has_failed:
         details.append("its restart policy starts no other task")
     elif report is not None and report.phase is RolloutPhase.CONVERGING and report.wait:
