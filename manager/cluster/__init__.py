@@ -10,7 +10,7 @@ Start with ``networks`` or ``services``.
 - ``networks``, ``services``, ``tasks``, ``nodes``, ``secrets``, ``cluster``: create, update and
   remove objects.
 - ``edits``: detects conflicting changes to a service.
-- ``rollback_targets``: limits a rollback to the last deployment of a stack.
+- ``rollback_targets``: limits a rollback to the last update or deployment.
 - ``file_versions``: updates the content of secrets and configs.
 - ``schedules``: jobs with a cron expression.
 - ``one_off``: the jobs of ``swarm service run``.

@@ -1,20 +1,22 @@
-"""Keeps a rollback from undoing more than the last deployment of a stack.
+"""Keeps a rollback from undoing a change that is older than the last update or deployment.
 
-An update that changes nothing keeps the service's previous spec, so that repeating a deployment
-does not prevent its rollback. But once a deployment changes only other services, that spec is
-superseded: a script that rolls back the whole stack must leave this service as it is.
-
-Managers see single requests, so the API process and ``swarm deploy`` tell them of such services.
+An update that changes nothing supersedes the service's previous spec, so that a rollback leaves the
+service as it is. ``swarm deploy`` sends no update for the services that it leaves alone, and names
+them to the managers instead.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Final
 
 from manager.cluster.edits import is_edited_since
 from manager.store import Transaction, View
 from swarm.compat_messages import is_rebalance
 from swarm.model import RollbackTarget, Service, UpdateState
+
+# Compatibility with 0.13 and earlier: they stored REPEATED after an update that changed nothing.
+_SUPERSEDED: Final = frozenset({RollbackTarget.SUPERSEDED, RollbackTarget.REPEATED})
 
 
 def has_older_target(view: View, service_id: str, seen: int) -> bool:
@@ -38,7 +40,7 @@ def without_superseded(service: Service, *, for_manual_rollback: bool = False) -
     An unfinished update keeps the previous spec for the case that it fails: it is then rolled back
     automatically, or pauses until the user does that.
     """
-    if service.rollback_target is not RollbackTarget.SUPERSEDED:
+    if service.rollback_target not in _SUPERSEDED:
         return service
     status = service.update_status
     if status is not None and service.job_status is None and not is_rebalance(status):

@@ -132,15 +132,16 @@ def _update(tx: Transaction, service: Service, spec: ServiceSpec, *, continues: 
 
 
 def _repeated(service: Service, *, continues: bool) -> Service:
-    """Return a service after an update with the same spec, which keeps the rollback target."""
+    """Return a service after an update with the same spec, which leaves nothing to roll back.
+
+    If ``continues`` is true, the update only completes an earlier change, which stays the last one.
+    """
     # Clients expect a new version, and some previous spec.
     if service.previous_spec is None:
         service = _with_spec(service, service.spec)
     else:
         service = replace(service, spec_version=_next_spec_version(service))
-    if continues or service.rollback_target is RollbackTarget.SUPERSEDED:
-        return service
-    return replace(service, rollback_target=RollbackTarget.REPEATED)
+    return service if continues else replace(service, rollback_target=RollbackTarget.SUPERSEDED)
 
 
 def switch_files(tx: Transaction, service: Service, ids: Mapping[str, str], stack: str) -> None:

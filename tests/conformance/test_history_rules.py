@@ -269,10 +269,11 @@ def test_a_result_that_only_looks_better_needs_a_rule(history, ours, docker):
 
 
 EXAMPLES = {
-    "An update that changes nothing": (
-        then(then(SOUND, Action.UNCHANGED), Action.ROLLBACK),
-        seen([0, 0], "rollback_completed", version=0, names_difference=True),
-        seen([1, 1], "rollback_completed"),
+    "A rollback after a resumed update fails": (
+        then(then(BROKEN, Action.UNCHANGED), Action.ROLLBACK),
+        seen([0, 0], "rollback_completed", version=0),
+        seen([0, 0], "rollback_completed"),
+        paused([0]),
     ),
     "No node suits a global service": (
         history(mode="global", constraint=NO_NODE),
@@ -291,14 +292,14 @@ EXAMPLES = {
         seen([0, 0], "", "hangs"),
     ),
 }
-"""A history, our result and Docker's, for each rule."""
+"""A history, our result, Docker's and perhaps that of the previous step, for each rule."""
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
 def test_a_rule_accepts_its_difference_but_not_the_reverse(rule):
-    history, ours, docker = EXAMPLES[rule.name]
-    assert judge(history, ours, docker) == verdict.Verdict(rules={rule.name})
-    assert judge(history, docker, ours).objections
+    history, ours, docker, *before = EXAMPLES[rule.name]
+    assert judge(history, ours, docker, *before) == verdict.Verdict(rules={rule.name})
+    assert judge(history, docker, ours, *before).objections
 
 
 def test_the_rules_are_exactly_the_documented_ones():
@@ -355,19 +356,11 @@ def test_more_runs_decide_about_a_harm_that_only_we_have(outages, runs, passes, 
     assert verdict.missing_runs(BROKEN, *sides) == (missing, missing)
 
 
-@pytest.mark.parametrize(
-    ("between", "version", "warns", "passes"),
-    [
-        (Action.UNCHANGED, 0, True, True),
-        (Action.UNCHANGED, 0, False, False),
-        (Action.UNCHANGED, 1, False, False),
-        (Action.DEPLOY_OTHER, 1, False, True),
-        (Action.DEPLOY_OTHER, 0, True, False),
-    ],
-)
-def test_only_a_repetition_lets_a_rollback_go_further_than_dockers(between, version, warns, passes):
+@pytest.mark.parametrize("between", [Action.UNCHANGED, Action.DEPLOY_OTHER])
+@pytest.mark.parametrize(("version", "passes"), [(0, False), (1, True)])
+def test_no_rollback_undoes_a_working_release_that_docker_keeps(between, version, passes):
     steps = then(then(SOUND, between), Action.ROLLBACK)
-    ours = seen([version] * 2, "rollback_completed", version=version, names_difference=warns)
+    ours = seen([version] * 2, "rollback_completed", version=version)
     result = judge(steps, ours, seen([1, 1], "rollback_completed"), before=seen([1, 1]))
     assert list(result.objections) == ([] if passes else [3])
 

@@ -47,7 +47,6 @@ from swarmctl.engineapi.specs.objects import (
     network_spec,
     services_json,
 )
-from swarmctl.engineapi.specs.rollbacks import note_network_list
 from swarmctl.engineapi.transport.responses import Response, answer
 from swarmctl.engineapi.upstream.engine_state import EngineDownError
 from swarmctl.engineapi.versions import translate_network
@@ -79,7 +78,6 @@ async def list_(call: Call) -> Response:
     names = ("driver", "type", "name", "id", "label", "scope", "dangling")
     filters = call.filters(names)
     stack = labels_of(filters.get("label", ())).get(STACK_LABEL, "")
-    note_network_list(call, stack)
     is_required = filters.get("scope") == ["swarm"]
     known, (others, outage) = await asyncio.gather(
         known_networks(call, stack=stack if stack.isascii() else "", is_required=is_required),

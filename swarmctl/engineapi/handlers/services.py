@@ -25,7 +25,7 @@ from swarmctl.engineapi.specs.compat_images import constrain_for_older_managers
 from swarmctl.engineapi.specs.kept_labels import keep_protection
 from swarmctl.engineapi.specs.names import random_name, unused_name
 from swarmctl.engineapi.specs.releases import release_numbers
-from swarmctl.engineapi.specs.rollbacks import note_removal, note_submission, rollback_warnings
+from swarmctl.engineapi.specs.rollbacks import rollback_warnings
 from swarmctl.engineapi.specs.service_specs import drop_default_update, restore_unchanged
 from swarmctl.engineapi.specs.sticky import is_deployment, protect_data
 from swarmctl.engineapi.transport.responses import Response, answer, answer_list
@@ -103,7 +103,6 @@ async def create(call: Call) -> Response:
     _set_registry_auth(call, spec)
     request = control_pb2.CreateServiceRequest(spec=spec)
     created = await call.daemon.control.CreateService(request)
-    warnings += await note_submission(call, created.service)
     response: Json = {"ID": created.service.id}
     if warnings:
         response["Warnings"] = warnings
@@ -163,8 +162,6 @@ async def update(call: Call) -> Response:
     warnings += access_warnings(service.spec, updated.spec, replaces_spec=replaces_spec)
     if rollback == "previous":
         warnings += rollback_warnings(call, service, updated)
-    else:
-        warnings += await note_submission(call, updated)
     return answer({"Warnings": warnings or None})
 
 
@@ -172,7 +169,6 @@ async def remove(call: Call) -> Response:
     service = await call.daemon.services.find(call.name)
     request = control_pb2.RemoveServiceRequest(service_id=service.id)
     await call.daemon.control.RemoveService(request)
-    note_removal(call, service)
     return answer()
 
 

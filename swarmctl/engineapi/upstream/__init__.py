@@ -5,5 +5,4 @@ Start with ``daemon``, the typed client of our daemon and the managers. It is bu
 it is available, and ``containers`` looks up its containers.
 ``engine_swarm`` detects an engine in swarm mode, which gets all requests while the daemon is idle.
 ``membership`` detects that the node has left its swarm.
-``deployments`` groups the changes of services by the stack deployment that makes them.
 """

@@ -38,7 +38,6 @@ from swarm.net.direct_reads import MANAGER_READS, ReadClient
 from swarm.net.grpc_errors import explain
 from swarmctl.engineapi.errors import RefusedError, manager_refusal, refusal
 from swarmctl.engineapi.upstream.catalog import Catalog
-from swarmctl.engineapi.upstream.deployments import Deployments
 from swarmctl.engineapi.upstream.stub_channel import stub_channel
 
 CALL_TIMEOUT: Final = 30.0
@@ -65,7 +64,6 @@ class Daemon:
         self._daemon_reads = ReadClient(path.parent / DAEMON_READ_SOCKET)
         self._manager_reads = ReadClient(path.parent / MANAGER_READ_SOCKET)
         self._role_file = os.fsencode(path.parent / MANAGER_ROLE_FILE)
-        self.deployments = Deployments()
         self._create_stubs(metadata=())
 
     def _create_stubs(self, metadata: tuple[tuple[str, str], ...]) -> None:

@@ -83,10 +83,11 @@ class Comparison:
         )
 
     @property
-    def rolls_back_repetition(self) -> bool:
-        """Whether the step rolls back a release that was sent twice, which Docker cannot undo."""
+    def rolls_back_resumed(self) -> bool:
+        """Whether the step rolls back a release that has paused again, which Docker cannot undo."""
         actions = [step.action for step in self.history.steps[: len(self.our_run)]]
-        return actions[-3:] == [Action.RELEASE, Action.UNCHANGED, Action.ROLLBACK]
+        is_resumed = actions[-3:] == [Action.RELEASE, Action.UNCHANGED, Action.ROLLBACK]
+        return is_resumed and self.our_run[-2].state == "paused"
 
     @property
     def is_covered_by_surplus(self) -> bool:

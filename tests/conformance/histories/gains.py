@@ -13,7 +13,7 @@ def gains(case: Comparison) -> set[str]:
     """Return the fields of the observation in which a difference is in our favour."""
     better = set()
     serves_better = _is_closer_to_spec(case, case.ours.serving, case.docker.serving)
-    if serves_better and not case.rolls_back_repetition:  # Docker then has another spec.
+    if serves_better and not case.rolls_back_resumed:  # Docker then has another spec.
         better.add("serving")
     if _is_closer_to_spec(case, case.ours.runs, case.docker.runs):
         better.add("runs")

@@ -31,7 +31,7 @@ def _of_service(case: Comparison) -> dict[str, bool]:
     release = case.step.version
     is_undone = release is not None and docker.version == release.number != ours.version
     # A rollback that does nothing on Docker stops no task there.
-    is_comparable = not (case.rolls_back_repetition or case.is_covered_by_surplus)
+    is_comparable = not (case.rolls_back_resumed or case.is_covered_by_surplus)
     has_dip = is_comparable and ours.lowest < min(docker.lowest, wanted)
     return {
         "fewer tasks serve": len(ours.serving) < min(len(docker.serving), wanted),
@@ -49,10 +49,8 @@ def _of_promises(case: Comparison) -> dict[str, bool]:
         return {}
     ours = case.ours
     must_stop = case.releases_late_crash and case.history.settings.failure_action != "continue"
-    keeps_version = ours.version == case.docker.version
     return {
         "a release that crashes after it listens goes on": must_stop and ours.state not in STOPPED,
-        "a repeated release is not rolled back": case.rolls_back_repetition and keeps_version,
     }
 
 

@@ -157,8 +157,6 @@ class Observation:
     message: str = ""
     command: str = ""
     """Whether the command "succeeds", "fails", "hangs" or "is refused". Empty without a command."""
-    names_difference: bool = False
-    """Whether the command has said that its result differs from Docker's."""
     is_settled: bool = True
     seconds: float = 0
     """The duration of the step."""

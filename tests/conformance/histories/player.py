@@ -186,7 +186,6 @@ class _Player:
             state=status.state,
             message=status.message,
             command=command.result if command else "",
-            names_difference=command is not None and "Docker Swarm would" in command.output,
             is_settled=is_settled,
             seconds=round(self._journal.seconds(), 1),
             tasks=list(settling.tasks.values()),

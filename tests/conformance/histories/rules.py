@@ -39,16 +39,15 @@ def _keeps_waiting(case: Comparison) -> bool:
     return waits and docker.state in {"", "completed"} and is_unfinished
 
 
-def _undoes_last_real_change(case: Comparison) -> bool:
-    if not case.rolls_back_repetition:
+def _undoes_failed_release(case: Comparison) -> bool:
+    if not case.rolls_back_resumed:
         return False
     ours, before_release = case.ours, case.our_run[-4]
-    is_restored = ours.version == before_release.version and case.is_deployed(ours)
-    return is_restored and ours.names_difference
+    return ours.version == before_release.version and case.is_deployed(ours)
 
 
 RULES = (
-    Rule("An update that changes nothing", {"version", "serving"}, _undoes_last_real_change),
+    Rule("A rollback after a resumed update fails", {"version", "serving"}, _undoes_failed_release),
     Rule("No node suits a global service", {"state", "command"}, _completes_without_task),
     Rule("A change itself replaces no task", {"state"}, _completes_without_replacing),
     Rule("A service changes while its update lacks a node", {"state", "command"}, _keeps_waiting),

@@ -73,6 +73,10 @@ def leave_alone(world, seen=None):
     world.call(lambda tx: supersede_target(tx, "web", version))
 
 
+def repeat(world):
+    world.update("web", lambda spec: spec)
+
+
 def begin_release(world, **settings):
     """Return the old and the new spec of an update that takes a while."""
     deploy(world, world.spec("web"))
@@ -96,14 +100,35 @@ def test_a_service_that_was_left_alone_keeps_its_spec_in_a_rollback(world, befor
     assert (web(world).spec, len(tasks(world))) == (new, 2)
 
 
+@pytest.mark.parametrize("supersede", [leave_alone, repeat])
 @pytest.mark.parametrize("action", ["rollback", "pause"])
-def test_an_update_that_fails_after_a_later_deployment_can_be_rolled_back(world, action):
+def test_an_update_that_fails_after_a_later_one_can_be_rolled_back(world, action, supersede):
     old, _ = begin_release(world, behaviour="crashes later", action=action)
-    leave_alone(world)
+    supersede(world)
     seconds_until(world, lambda: status(world) != "updating")
     if action == "pause":
         roll_back(world)
     assert web(world).spec == old
+
+
+@pytest.mark.parametrize(("before", "after"), [(60, 1), (1, 60), (1, 1)])
+def test_a_rollback_after_a_repeated_update_keeps_the_spec(world, before, after):
+    old, new = begin_release(world)
+    world.run(before)
+    repeat(world)
+    world.run(after)
+    assert web(world).previous_spec == (old if status(world) == "updating" else new)
+    roll_back(world)
+    world.run(60)
+    assert (web(world).spec, len(tasks(world))) == (new, 2)
+
+
+def test_a_repetition_that_an_earlier_release_has_stored_counts_too(world):
+    _, new = begin_release(world)
+    world.run(60)
+    world.call(lambda tx: tx.update(replace(web(world), rollback_target=RollbackTarget.REPEATED)))
+    roll_back(world)
+    assert web(world).spec == new
 
 
 def test_a_deployment_does_not_supersede_an_edit_that_it_has_not_seen(world):
