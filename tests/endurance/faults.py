@@ -205,7 +205,7 @@ def fill_disk(bed: Testbed, host: str) -> Iterator[None]:
 
 def _find(bed: Testbed, host: str, role: str) -> int:
     if role == "api":
-        bed.ask_daemon(host, "/version")  # the first client starts it
+        bed.ask_daemon(host, "/info?swarm=1&local=1")  # the first client starts it
     if pid := bed.processes(host).get(role):
         return pid
     raise NoProcessError(f"{host} runs no {role}")

@@ -211,7 +211,7 @@ def release_of(service: Json) -> str:
 
 def _find_manager(bed: Testbed, hosts: Iterable[str]) -> str:
     for host in hosts:
-        if bed.ask_daemon(host, "/info")["Swarm"]["ControlAvailable"]:
+        if bed.ask_daemon(host, "/info?swarm=1")["Swarm"]["ControlAvailable"]:
             return host
     raise OSError("no host says that it is a manager")
 

@@ -208,7 +208,7 @@ def test_docker_is_awaited_until_it_serves_and_no_longer(machines):
         worker.run("systemctl daemon-reload; systemctl restart --no-block docker")
         worker.until(step, "start-pre")
         info = worker.run(f"{CURL} -m 200 http://docker/info")
-        assert ("DockerRootDir" in info, "EngineState" in info) == (True, False)
+        assert "DockerRootDir" in info
         assert_working(*machines)
         assert worker.run(step) == "start-post"
     finally:

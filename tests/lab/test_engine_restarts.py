@@ -82,15 +82,27 @@ def test_a_container_can_be_recreated_from_its_description_again_and_again(hosts
 
 def test_only_swarm_commands_work_while_the_engine_is_stopped(hosts):
     engine = hosts.engines["m1"]
-    figures = "info -f {{.ServerVersion}},{{.Images}}"
-    before = docker(hosts, figures)
+    deploy = ("swarm", "stack", "deploy", "--resolve-image=never", "-c", "-", "shop")
+    assert hosts.lab.run("m1", *deploy, stdin=STACK).returncode == 0
+    client = docker(hosts, "version -f {{.Client.Version}}")
+    sends_headers = tuple(map(int, client.split(".")[:2])) >= (27, 1)
     engine.stop()
     try:
-        assert docker(hosts, figures) == before
-        assert "engine is down" in docker(hosts, "info -f {{.Warnings}}")
-        for command in ("ps", "network ls", "network inspect bridge", "network prune -f"):
+        assert hosts.refusal("m1", "info")
+        figures = ("info", "--format={{.ServerVersion}}")
+        ours = hosts.lab.run("m1", "docker", *figures)
+        assert ours.returncode == engine.attempt(*figures).returncode
+        for command in (
+            "version",
+            "ps",
+            "network ls",
+            "network inspect bridge",
+            "network prune -f",
+        ):
             assert "engine is down" in hosts.refusal("m1", *command.split())
-        docker(hosts, "stack deploy --resolve-image never -c - shop", stdin=STACK)
+        result = hosts.lab.run("m1", *deploy, stdin=STACK)
+        assert (result.returncode == 0) == sends_headers, result.stderr
+        assert "m1" in hosts.lab.run("m1", "swarm", "node", "ls").stdout
         docker(hosts, "service update -d --network-add blue shop_web")
         docker(hosts, "stack rm shop")
         docker(hosts, f"network rm {docker(hosts, 'network create -d overlay green')[:12]}")
@@ -108,7 +120,7 @@ def test_a_new_api_process_knows_that_the_engine_is_down(hosts):
     try:
         hosts.lab.kill("m1")
         hosts.lab.start("m1")
-        eventually(lambda: call(hosts, "GET", "/info").get("EngineState"), "down")
+        eventually(lambda: hosts.refusal("m1", "version"), lambda text: "engine is down" in text)
         assert "engine is down" in hosts.refusal("m1", "network", "ls")
     finally:
         hosts.engines["m1"].start()
@@ -126,7 +138,7 @@ def test_requests_and_events_wait_for_a_slow_start(hosts):
         engine.socket.unlink()
         engine.launch()
         eventually(engine.socket.exists, True)
-        assert "EngineState" not in call(hosts, "GET", "/info")
+        assert "DockerRootDir" in call(hosts, "GET", "/info")
         docker(hosts, "volume create after")
         assert b"after" in events.readline()
 

@@ -10,6 +10,7 @@ from swarm import release
 from swarm.api.overswarm.v1 import local_pb2
 from swarm.docker.convert import Json
 from swarm.docker.json_enums import LIFECYCLES
+from swarm.identity.origin import USER_KEY
 from swarm.linux import capacity
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.request import Call
@@ -41,23 +42,26 @@ async def ping(call: Call) -> Response:
         if value := facts.headers.get(name):
             headers[name] = value
     headers["Content-Type"] = "text/plain; charset=utf-8"
+    # The docker command shows its ping to nobody, and needs it before swarm commands too.
+    if engine_state is EngineState.DOWN and not call.from_docker_command:
+        error = EngineDownError(call.engine.monitor.reason)
+        return Response(status=error.code, body=str(error).encode(), headers=headers)
     return Response(body=b"OK", headers=headers)
 
 
 async def version(call: Call) -> Response:
-    engine_state = await call.engine.monitor.settled_state()
+    await call.engine.check()
     facts = call.engine.monitor.facts
     info = await _node(call)
     about = facts.about or {
         "Platform": {"Name": "Overswarm"},
         "Components": [],
-        "Version": info.version if engine_state is EngineState.ABSENT else "",
+        "Version": info.version if await call.engine.is_absent() else "",
         "Os": "linux",
         "Arch": _ARCHITECTURES.get(platform.machine(), platform.machine()),
         "KernelVersion": platform.release(),
     }
-    details = {"Engine": engine_state} if engine_state is EngineState.DOWN else {}
-    component = {"Name": "Overswarm", "Version": info.version, "Details": details}
+    component = {"Name": "Overswarm", "Version": info.version, "Details": {}}
     return answer(
         {
             **about,
@@ -112,25 +116,22 @@ _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 async def _engine_info(call: Call, node: local_pb2.InfoResponse) -> Json:
-    """Return the engine's part of ``/info``. If it is down, that is its last answer."""
-    engine = call.engine
+    """Return the engine's part of ``/info``, or raise EngineDownError."""
     try:
-        async with engine.optional():
+        async with call.engine.optional():
             # Newer versions lack some fields.
-            about = await engine.get(f"/v{text((await call.gap()).engine)}/info")
+            about: Json | None = await call.engine.get(f"/v{text((await call.gap()).engine)}/info")
     except EngineDownError as error:
-        known = {**_host(node), **engine.last_info, "EngineState": EngineState.DOWN}
-        known["ServerVersion"] = engine.monitor.facts.about.get("Version", "")
-        age = f"from {known['SystemTime']}" if "SystemTime" in known else "unknown"
-        return {**known, "Warnings": [f"WARNING: {error}. Its counts and settings are {age}"]}
-    if about is None:
-        return {**_host(node), **_without_engine(node)}
-    engine.last_info = about
-    return engine.last_info
+        if call.exchange.head.header(USER_KEY):  # 'swarm stack deploy' needs only the swarm's part.
+            return {}
+        if call.from_docker_command:  # 'docker info --format' exits with 0 after any response.
+            raise ConnectionAbortedError from error
+        raise
+    return _without_engine(node) if about is None else about
 
 
-def _host(node: local_pb2.InfoResponse) -> Json:
-    """Return the fields of ``/info`` that are known without an engine."""
+def _without_engine(node: local_pb2.InfoResponse) -> Json:
+    """Return the engine's part of ``/info`` for a host that has none."""
     return {
         "Name": node.hostname,
         "NCPU": capacity.cores(),
@@ -139,12 +140,6 @@ def _host(node: local_pb2.InfoResponse) -> Json:
         "OperatingSystem": "Linux",
         "OSType": "linux",
         "Architecture": platform.machine(),
-    }
-
-
-def _without_engine(node: local_pb2.InfoResponse) -> Json:
-    """Return the other fields of ``/info`` for a host without a container engine."""
-    return {
         "ID": node.node_id,
         "ServerVersion": node.version,
         "Containers": node.containers_total,

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from swarm.docker import sockets
 from swarm.docker.client import Engine, EngineError
-from swarm.docker.convert import Json
 from swarm.errors import UnavailableError
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.upstream.daemon import Daemon
@@ -64,13 +63,11 @@ class HostEngine:
 
     Attributes:
         network_ids: a cache that maps the engine's network IDs to the IDs shown to clients.
-        last_info: the engine's last response to ``/info``.
     """
 
     def __init__(self, candidates: Collection[Path], daemon: Daemon | None = None) -> None:
         self.monitor = EngineMonitor(candidates, daemon)
         self.network_ids: Mapping[str, str] = {}
-        self.last_info: Json = {}
 
     async def close(self) -> None:
         await self.monitor.close()

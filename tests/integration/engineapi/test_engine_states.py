@@ -15,6 +15,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from swarm.identity.origin import USER_KEY
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.engineapi.handlers import engine_events
 from swarmctl.engineapi.server import ApiServer
@@ -115,27 +116,34 @@ async def get(client, path, **filters):
     return response
 
 
-async def test_an_engine_that_is_down_keeps_its_description(engine, client):
-    assert "EngineState" not in await (await get(client, "/info")).json()
-    await engine.stop()
-    headers = (await get(client, "/_ping")).headers
-    names = ("Overswarm-Engine", "Api-Version", "Docker-Experimental")
-    assert [headers[name] for name in names] == ["down", "1.54", "true"]
-    info = await (await get(client, "/v1.54/info")).json()
-    assert (info["EngineState"], info["ServerVersion"], info["Images"]) == ("down", "29.7.2", 7)
-    assert re.search("engine is down.* are from noon", info["Warnings"][0])
-    about = await (await get(client, "/v1.54/version")).json()
-    assert (about["Version"], about["Components"][-1]["Details"]) == ("29.7.2", {"Engine": "down"})
-
-
-async def test_nothing_is_invented_about_an_engine_that_has_never_answered(engine, client):
+@pytest.mark.parametrize("has_answered", [True, False])
+async def test_health_checks_fail_while_the_engine_is_down(engine, client, has_answered):
+    paths = ("/_ping", "/version", "/v1.54/version", "/v1.54/info")
+    for path in paths if has_answered else ():
+        assert (await get(client, path)).status == 200
     await engine.stop()
     with socket.socket(socket.AF_UNIX) as left_by_crash:
         left_by_crash.bind(str(engine.path))
-    info = await (await get(client, "/v1.54/info")).json()
-    assert (info["ServerVersion"], {"Images", "Containers"} & info.keys()) == ("", set())
-    assert (await (await get(client, "/version")).json())["Version"] == ""
-    assert (await get(client, "/v1.54/images/json")).status == 503
+    for path in paths:
+        response = await get(client, path)
+        assert (response.status, "engine is down" in await response.text()) == (503, True)
+    async with client.head("/_ping") as response:
+        assert response.status == 503
+
+
+async def test_swarm_commands_get_what_they_need_while_the_engine_is_down(engine, client):
+    await get(client, "/_ping")
+    await engine.stop()
+    docker = {"User-Agent": "Docker-Client/29.7.2 (linux)"}
+    async with client.head("/_ping", headers=docker) as response:
+        names = ("Overswarm-Engine", "Api-Version", "Docker-Experimental")
+        assert [response.headers[name] for name in names] == ["down", "1.54", "true"]
+        assert response.status == 200
+    with pytest.raises(aiohttp.ServerDisconnectedError):
+        await client.get("/info", headers=docker)
+    for path, headers in ("/info?swarm=1", {}), ("/info", docker | {USER_KEY: "alice"}):
+        async with client.get(path, headers=headers) as response:
+            assert list(await response.json()) == ["Swarm"]
 
 
 async def test_a_list_of_networks_says_that_it_lacks_the_swarms_part(client):
@@ -186,7 +194,7 @@ async def test_a_hung_engine_delays_only_the_requests_that_need_it(engine, clien
         patch.setattr(engine_state, "ANSWER_SECONDS", 0.01)
         patch.setattr(engine_state, "HUNG_ANSWER_SECONDS", 0.01)
         listing = asyncio.create_task(get(client, "/containers/json"))
-        assert (await (await get(client, "/v1.54/info")).json())["EngineState"] == "down"
+        assert (await get(client, "/v1.54/info")).status == 503
     engine.serving.set()
     assert (await listing).status == 200
 
