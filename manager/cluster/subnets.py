@@ -7,9 +7,10 @@ ours.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
-from ipaddress import IPv6Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
+from itertools import product
 from typing import Final
 
 from manager.cluster.network_options import routed_prefixes, with_options
@@ -28,12 +29,17 @@ from manager.store import (
 from swarm.contract import MAX_SUBNETS, VNI_OPTION
 from swarm.errors import ExhaustedError, InvalidArgumentError, PreconditionError
 from swarm.model import IPAMConfig, IPAMFamily, Network, NetworkSpec
-from swarm.settings.routes import HostRoute, node_addresses, node_routes
+from swarm.settings.routes import HostRoute, node_addresses, node_routes, node_sites
 
 DEFAULT_POOL: Final = "10.0.0.0/8"
 DEFAULT_SUBNET_SIZE: Final = 24
 IPV6_SUBNET_SIZE: Final = 64
 """Prefix length of automatic IPv6 subnets. RFC 4291 requires a /64."""
+RARELY_USED: Final = IPv4Address("10.173.0.0")
+"""Where automatic subnets begin if the hosts use the default pool too.
+
+People number their networks from the pool's start, and clouds and Kubernetes begin at other places.
+"""
 
 
 def grow_network(tx: Transaction, network: Network) -> Network:
@@ -155,12 +161,14 @@ def allocate_subnets(
     requested: tuple[IPAMConfig, ...],
     routes: Collection[HostRoute] = (),
     *,
+    sites: Collection[IPv4Network] = (),
     may_overlap: bool = False,
 ) -> tuple[IPAMConfig, ...]:
     """Fill in the missing subnets and gateways of a network's IPAM configuration.
 
     Automatic subnets avoid ``routes`` and the routes of all nodes. With ``may_overlap``, they
-    overlap the latter if nothing else is left, as Docker's do.
+    overlap the latter if nothing else is left, as Docker's do. If possible, they also avoid
+    ``sites`` and the sites of all nodes.
     """
     parsed = [parse_subnet(config.subnet) if config.subnet else None for config in requested]
     # Subnets that the user chose come first, so that no automatic one overlaps them.
@@ -169,7 +177,9 @@ def allocate_subnets(
     for config, subnet in zip(requested, parsed, strict=True):
         if subnet is None or is_any_subnet(subnet):
             size = subnet.prefixlen if subnet is not None else None
-            subnet = _free_subnet(view, config.family, size, taken, routes, may_overlap=may_overlap)  # noqa: PLW2901
+            subnet = _free_subnet(  # noqa: PLW2901
+                view, config.family, size, taken, routes, sites=sites, may_overlap=may_overlap
+            )
             taken.append(subnet)
         gateway = config.gateway or _default_gateway(subnet, config)
         configs.append(replace(config, subnet=str(subnet), gateway=gateway))
@@ -183,12 +193,14 @@ def _free_subnet(
     taken: Collection[Subnet],
     routes: Collection[HostRoute],
     *,
+    sites: Collection[IPv4Network],
     may_overlap: bool,
 ) -> Subnet:
     """Return the lowest free subnet in the cluster's pools that avoids ``taken`` and all routes.
 
     If there is none, it may be a part of a wider route through a gateway. If there is still none,
-    ``may_overlap`` allows any route of the nodes, but not their own addresses.
+    ``may_overlap`` allows any route of the nodes, but not their own addresses. Each of these
+    attempts first looks outside the sites.
     """
     pools, default_size = address_pools(view, family)
     size = size or default_size
@@ -198,11 +210,12 @@ def _free_subnet(
     attempts = [(in_pools, HostRoute.overlaps), (in_pools, HostRoute.rules_out)]
     if may_overlap:
         attempts.append(([*routes, *node_addresses(view.nodes)], HostRoute.rules_out))
-    for avoided, conflicts in attempts:
-        for pool in pools:
-            subnet = _lowest_free(view, pool, size, [*used, *avoided], conflicts)
-            if subnet is not None:
-                return subnet
+    nearby = [HostRoute(site, direct=True) for site in {*sites, *node_sites(view.nodes)}]
+    searches = product(attempts, (nearby, []), _starts(pools, nearby))
+    for (avoided, conflicts), also_avoided, (pool, start) in searches:
+        subnet = _lowest_free(view, pool, size, [*used, *avoided, *also_avoided], conflicts, start)
+        if subnet is not None:
+            return subnet
     reason = f" (nodes have routes into it, such as {min(in_pools).target})" if in_pools else ""
     raise ExhaustedError(
         f"no free /{size} subnet is left in the address pool {', '.join(map(str, pools))}{reason};"
@@ -211,14 +224,23 @@ def _free_subnet(
     )
 
 
+def _starts(pools: Iterable[Subnet], sites: Iterable[HostRoute]) -> Iterator[tuple[Subnet, int]]:
+    """Yield each pool with the addresses from which to search it, in order of preference."""
+    is_shared = any(site.overlaps(parse_subnet(DEFAULT_POOL)) for site in sites)
+    for pool in pools:
+        if is_shared and RARELY_USED in pool:
+            yield pool, int(RARELY_USED)
+        yield pool, 0
+
+
 def _lowest_free(
     view: View,
     pool: Subnet,
     size: int,
     avoided: Collection[HostRoute],
     conflicts: Callable[[HostRoute, Subnet], bool],
+    start: int,
 ) -> Subnet | None:
-    start = 0
     while size >= pool.prefixlen:
         candidate = view.subnets.lowest_free(pool, size, start=start)
         if candidate is None:

@@ -28,7 +28,8 @@ def create_swarm(
     )
     tx.create(cluster)
     ipv6 = config.advertise_addr.startswith("[")
-    create_first_ingress(tx, new_id(), routes=config.host_routes, ipv6=ipv6)
+    address, _, _ = config.advertise_addr.rpartition(":")
+    create_first_ingress(tx, new_id(), routes=config.host_routes, ipv6=ipv6, address=address)
     certificate = sign_node_certificate(cluster, identity.node_id, NodeRole.MANAGER, csr, tx.now)
     create_node(tx, certificate, NodeAvailability[config.availability.name])
     return certificate.certificate

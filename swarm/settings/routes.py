@@ -1,7 +1,9 @@
 """Encodes a host's routes, so that automatic subnets avoid them and others get a warning.
 
 Nodes report them in an engine label, which managers of any release store:
-``10.0.0.0/16,~10.8.0.0/14``. A tilde marks a subnet behind a gateway.
+``10.0.5.0/24,~10.8.0.0/14,@10.0.0.0/16``. A tilde marks a subnet behind a gateway, and an at sign a
+*site*: the /16 around a private LAN of the host. The default route may lead to the rest of a site,
+as to the other subnets of a cloud's private network.
 """
 
 from __future__ import annotations
@@ -9,22 +11,29 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Iterable, Iterator
-from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Network, collapse_addresses, ip_network
 from typing import Final, NamedTuple, TypeVar
 
+from swarm.linux.interface_names import is_guest_interface
 from swarm.model import Network, Node
 from swarm.util.ip import IPNetwork
 
 ROUTES_LABEL: Final = "overswarm.routes"
 
 MAX_ROUTES: Final = 32
-"""Maximum number of routes of each kind (direct, via a gateway, or IPv6) that a node reports.
+"""Maximum number of routes of each kind (direct, via a gateway, IPv6, site) that a node reports.
 
 If a host has more routes, they are merged into wider subnets.
 """
 
 MAX_NAMED: Final = 3
 """Maximum number of routes that one warning names."""
+
+_SITE_SIZE: Final = 16
+_SITE_MARK: Final = "@"
+_MAX_ENTRIES: Final = 4 * MAX_ROUTES
+PRIVATE_RANGES: Final = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16")))
+"""The address ranges of RFC 1918."""
 
 _Subnet = TypeVar("_Subnet", IPv4Network, IPv6Network)
 
@@ -53,16 +62,23 @@ def encode_routes(routes: Iterable[HostRoute], local: Iterable[IPNetwork] = ()) 
     IPv6 routes are omitted, because the default pool of IPv6 subnets is unique to the swarm.
     """
     local = set(local)
-    kinds: dict[str, set[IPv4Network]] = {"": set(), "~": set()}
+    kinds: dict[str, set[IPv4Network]] = {"": set(), "~": set(), _SITE_MARK: set()}
     for route in (*routes, *(HostRoute(subnet, direct=True) for subnet in local)):
         if isinstance(route.target, IPv4Network):
             marker = "" if route.direct else "~"
             kinds[marker].add(route.target)
+            is_of_guests = route.target in local or is_guest_interface(route.interface)
+            if route.direct and not is_of_guests and any(map(route.overlaps, PRIVATE_RANGES)):
+                kinds[_SITE_MARK].add(_site_of(route.target.network_address))
     entries: list[str] = []
     for mark, subnets in kinds.items():
         entries.extend(f"{mark}{subnet}" for subnet in _summary(subnets))
     entries += map(str, _summary(subnet for subnet in local if isinstance(subnet, IPv6Network)))
     return ",".join(entries)
+
+
+def _site_of(address: IPv4Address | str) -> IPv4Network:
+    return IPv4Network((address, _SITE_SIZE), strict=False)
 
 
 def _summary(subnets: Iterable[_Subnet]) -> list[_Subnet]:
@@ -80,10 +96,32 @@ def _summary(subnets: Iterable[_Subnet]) -> list[_Subnet]:
 def decode_routes(label: str) -> frozenset[HostRoute]:
     """Return the routes in a label; malformed and surplus entries are skipped."""
     routes = set()
-    for text in label.split(",", 3 * MAX_ROUTES)[: 3 * MAX_ROUTES]:
+    for text in _entries(label):
         with contextlib.suppress(ValueError):
             routes.add(HostRoute(ip_network(text.removeprefix("~")), direct=text[0] != "~"))
     return frozenset(routes)
+
+
+def _entries(label: str) -> list[str]:
+    return label.split(",", _MAX_ENTRIES)[:_MAX_ENTRIES]
+
+
+@functools.lru_cache(maxsize=1024)
+def decode_sites(label: str, address: str) -> frozenset[IPv4Network]:
+    """Return the sites of a node with this label and address; malformed ones are skipped."""
+    sites = set()
+    with contextlib.suppress(ValueError):
+        sites.add(_site_of(address))
+    for text in _entries(label):
+        if text.startswith(_SITE_MARK):
+            with contextlib.suppress(ValueError):
+                sites.add(IPv4Network(text.removeprefix(_SITE_MARK)))
+    return frozenset(sites)
+
+
+def node_sites(nodes: Iterable[Node]) -> set[IPv4Network]:
+    """Return the sites that nodes report, and those of their addresses."""
+    return {site for node in nodes for site in decode_sites(routes_of(node), node.status.addr)}
 
 
 def node_addresses(nodes: Iterable[Node]) -> Iterator[HostRoute]:

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from swarm.model import Network, Service
 from swarm.settings.network_options import FLOATING_OPTION, is_bridged
 from swarm.settings.policy import STACK_LABEL
-from swarm.settings.routes import HostRoute, decode_routes, routes_of
+from swarm.settings.routes import PRIVATE_RANGES, HostRoute, decode_routes, routes_of
 from swarm.specs import settings_of
 from swarm.util.ip import IPNetwork
 from swarmctl.diagnose.check import Check, note, warning
@@ -34,9 +34,6 @@ _ADDRESS: Final = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 """An IP address without a prefix length."""
-
-_PRIVATE: Final = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16")))
-"""The address ranges of RFC 1918."""
 
 
 class _Target(NamedTuple):
@@ -73,7 +70,7 @@ def remedy_for_hidden(facts: ClusterFacts, network_name: str, address: str) -> s
     services = [it for it in facts.services.values() if network.id in networks_of(it)]
     subnets = _subnets_of(network)
     is_hidden = (
-        not any(map(host.overlaps, _PRIVATE))
+        not any(map(host.overlaps, PRIVATE_RANGES))
         or host in dict(_named_addresses(facts, network, subnets, services))
         or any(
             target.route.overlaps(host) and any(map(target.route.rules_out, subnets))

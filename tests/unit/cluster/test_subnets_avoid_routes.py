@@ -14,6 +14,7 @@ from manager.cluster.subnets import address_pools, grow_network
 from swarm.errors import ExhaustedError
 from swarm.model import (
     Annotations,
+    Cluster,
     EngineDescription,
     IPAMFamily,
     Network,
@@ -69,7 +70,59 @@ def test_routes_of_all_nodes_are_avoided(
 
 def test_the_address_of_a_docker_engine_is_avoided(replicas: Replicas) -> None:
     add_node(replicas, "engine", "", "10.0.0.5")
-    assert subnets(create(replicas)) == ["10.0.1.0/24"]
+    assert subnets(create(replicas)) == ["10.173.0.0/24"]
+
+
+def lan(subnet: str, interface: str = "eth0") -> HostRoute:
+    return HostRoute(ip_network(subnet), interface, direct=True)
+
+
+@pytest.mark.parametrize(
+    ("routes", "pool", "expected"),
+    [
+        ([lan("10.0.5.0/24")], "10.0.0.0/8", "10.173.0.0/24"),
+        ([lan("10.128.0.1/32", "ens4")], "10.0.0.0/8", "10.173.0.0/24"),
+        ([lan("10.173.9.0/24"), lan("10.174.9.0/24", "br-lan")], "10.0.0.0/8", "10.175.0.0/24"),
+        (
+            [lan("10.173.9.0/24"), HostRoute(ip_network("10.0.0.0/8"))],
+            "10.0.0.0/8",
+            "10.174.0.0/24",
+        ),
+        ([lan("10.128.0.0/9")], "10.0.0.0/8", "10.0.0.0/24"),
+        ([lan("192.168.5.0/24")], "10.0.0.0/8", "10.0.0.0/24"),
+        ([lan("10.88.0.0/16", "podman0")], "10.0.0.0/8", "10.0.0.0/24"),
+        ([HostRoute(ip_network("10.8.0.0/24"), "tun0")], "10.0.0.0/8", "10.0.0.0/24"),
+        ([lan("172.24.5.0/24")], "172.24.0.0/14", "172.25.0.0/24"),
+        ([lan("10.0.5.0/24")], "10.20.0.0/16", "10.20.0.0/24"),
+        ([lan("10.0.0.0/24")], "10.0.0.0/17", "10.0.1.0/24"),  # the user has chosen this site
+    ],
+)
+@pytest.mark.parametrize("is_first", [True, False])
+def test_the_surroundings_of_a_lan_are_avoided(replicas, routes, pool, expected, is_first) -> None:
+    replicas.transact(lambda tx: tx.create(Cluster(id="c", default_address_pool=(pool,))))
+    label = encode_routes(routes)
+    if is_first:
+        network = replicas.transact(
+            lambda tx: create_first_ingress(tx, "in", routes=label, ipv6=False)
+        )
+    else:
+        add_node(replicas, "n", label, "192.0.2.1")
+        network = create(replicas)
+    assert subnets(network) == [expected]
+
+
+def test_the_first_ingress_network_avoids_the_advertised_address(replicas: Replicas) -> None:
+    ingress = replicas.transact(
+        lambda tx: create_first_ingress(tx, "in", routes="", ipv6=False, address="10.173.4.4")
+    )
+    assert subnets(ingress) == ["10.174.0.0/24"]
+
+
+def test_a_network_keeps_its_subnet_when_a_node_joins_and_grows_elsewhere(replicas) -> None:
+    network = create(replicas)
+    add_node(replicas, "n", "@nonsense,@fd00::/16", "10.0.5.10")
+    grown = replicas.transact(lambda tx: grow_network(tx, network))
+    assert subnets(grown) == ["10.0.0.0/24", "10.173.0.0/24"]
 
 
 def test_a_new_swarm_refuses_a_pool_inside_the_lan_with_a_remedy(replicas: Replicas) -> None:
@@ -82,7 +135,7 @@ def test_a_new_swarm_refuses_a_pool_inside_the_lan_with_a_remedy(replicas: Repli
 def test_a_running_swarm_uses_a_pool_inside_the_lan_but_does_not_grow_into_it(replicas) -> None:
     add_node(replicas, "n", "10.0.0.0/8", "10.0.0.5")
     network = create(replicas)
-    assert subnets(network) == ["10.0.1.0/24"]
+    assert subnets(network) == ["10.173.0.0/24"]
     with pytest.raises(ExhaustedError):
         replicas.transact(lambda tx: grow_network(tx, network))
 
