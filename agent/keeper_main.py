@@ -103,7 +103,7 @@ async def _load_servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[He
     from agent.dns.server import Server
     from agent.networks.saved_names import saved_names
 
-    names, gate, interfaces, links = saved_names(run_dir)
+    names, gate, interfaces, links, services = saved_names(run_dir)
     rng = random.SystemRandom()
     forwarder = Forwarder(rng=rng)
 
@@ -121,6 +121,7 @@ async def _load_servers(run_dir: Path, group: asyncio.TaskGroup) -> Callable[[He
             group=group,
             admit=admit,
             links=links.get(held.key, {}),
+            service_id=services.get(held.key, ""),
         )
 
     return create_server

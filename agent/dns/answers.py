@@ -61,22 +61,26 @@ def answer(
     limit: int,
     *,
     links: Links = NO_LINKS,
+    service_id: str = "",
     forward_labels: bool = False,
 ) -> LocalAnswer | None:
     """Answer a query with at most ``limit`` bytes, or return None if its name is unknown.
 
     An unknown single-label name can only refer to a container, so it gets NXDOMAIN, unless
-    ``forward_labels`` says that an engine has additional containers.
+    ``forward_labels`` says that an engine has additional containers. ``service_id`` is set if a
+    task asks.
     """
     kind, rdclass = query.type_and_class
     if rdclass != dns.rdataclass.IN:
         return LocalAnswer(messages.reply_code(query, dns.rcode.REFUSED, limit))
-    if kind == dns.rdatatype.SRV and (services := names.service_records(networks, query.name)):
+    if kind == dns.rdatatype.SRV and (
+        services := names.service_records(networks, query.name, service_id)
+    ):
         rng.shuffle(services)
         reply = messages.reply_services(query, services, names.ttl, limit)
         is_public = names.may_be_public(networks, query.name, links)
         return LocalAnswer(reply, None, Precedence.AFTER_UPSTREAM if is_public else None)
-    match = names.find(networks, query.name, links)
+    match = names.find(networks, query.name, links, service_id)
     if match and kind in _VERSIONS:
         local = _with_addresses(query, match.of_version(_VERSIONS[kind]), names.ttl, rng, limit)
         if links and (ENGINE_NETWORKS, fold(query.name)) in links:
@@ -88,10 +92,12 @@ def answer(
         return local._replace(precedence=precedence)
     if kind == dns.rdatatype.PTR and (target := _reverse(query, names, networks)):
         return LocalAnswer(messages.reply_pointer(query, target, names.ttl, limit))
-    if match or (query.name[:1] == "_" and names.service_records(networks, query.name)):
+    if match or (query.name[:1] == "_" and names.service_records(networks, query.name, service_id)):
         reply = messages.reply_code(query, dns.rcode.NOERROR, limit)
-    elif (not forward_labels and is_label(query.name)) or names.names_a_service(
-        networks, query.name
+    elif (
+        (not forward_labels and is_label(query.name))
+        or names.names_a_service(networks, query.name)
+        or names.is_reserved(networks, query.name, service_id)
     ):
         reply = messages.reply_code(query, dns.rcode.NXDOMAIN, limit)
     else:

@@ -2,6 +2,9 @@
 
 A name belongs to containers, to services, or to both. A service is known by its id, so that one
 that was removed and created again under the same name answers with its new address only.
+
+A task finds the services of its own stack first, because stacks that share a network often use the
+same short names.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ class NameRecord:
         unreachable: its node cannot be reached, so DNS round robin prefers other tasks.
         idle: the service may be without tasks on purpose. While it is, everything else that has one
             of its names takes precedence.
+        stack: the service's stack. Only the records from the managers have it.
         ports: name, protocol and number of the ports that SRV records can be requested for.
         weight: the task's share of the connections.
     """
@@ -86,6 +90,7 @@ class NameRecord:
     silent: bool = False
     unreachable: bool = False
     idle: bool = False
+    stack: str = ""
     ports: tuple[tuple[str, str, int], ...] = ()
     weight: int = 1
 
@@ -125,11 +130,15 @@ class Match(NamedTuple):
         return tuple(addresses)
 
 
-_Names = dict[str, Counter[tuple[str, IPAddress]]]
-"""Maps a name to reference-counted (service id, address) pairs.
+_Entry = tuple[str, IPAddress, str]
+"""The id of the service that has a name, an address, and the id of that address's service.
 
-The service id is empty for a container.
+The first is empty for the name of a container or task, and the last for a standalone container.
 """
+_Names = dict[str, Counter[_Entry]]
+"""Maps a name to its reference-counted entries."""
+_Filter = Callable[[str], bool]
+"""Selects services by their ids. A standalone container has the empty id."""
 _Pointers = dict[IPAddress, Counter[str]]
 """Maps an address to its reference-counted names, for reverse lookups."""
 
@@ -167,6 +176,8 @@ class _Network:
     """The records of each service's tasks, by each of its names."""
     known: dict[str, Counter[str]] = field(default_factory=dict)
     """The ids of the services with each name, whether they have tasks or not."""
+    stacks: dict[str, Counter[str]] = field(default_factory=dict)
+    """The stack of each service that has one, by the service's id."""
     containers: _Pointers = field(default_factory=dict)
     services: _Pointers = field(default_factory=dict)
 
@@ -193,6 +204,8 @@ class _Network:
         services = [fold(name) for name in (record.service_name, *record.aliases) if name]
         if not service_id:
             services = []
+        if record.stack:
+            yield self.stacks, service_id, record.stack
         for name in services:
             yield self.known, name, service_id
             if record.idle:
@@ -209,24 +222,24 @@ class _Network:
             slot_index = self.fallback_slots
         for address in record.addresses:
             for name in slots:
-                yield slot_index, name, ("", address)
+                yield slot_index, name, ("", address, service_id)
         own = {fold(name) for name in (record.name, *record.task_aliases) if name} - slots
         if record.fallback:
             yield from self._fallback_entries(record, own, services)
         if not record.disabled:
             for address in record.addresses:
                 for name in own:
-                    yield direct, name, ("", address)
+                    yield direct, name, ("", address, service_id)
                 for name in services:
                     yield self.members, name, record
-                    yield tasks, TASKS_PREFIX + name, (service_id, address)
+                    yield tasks, TASKS_PREFIX + name, (service_id, address, service_id)
                     if not record.virtual_ips and not record.starting:
-                        yield round_robin, name, (service_id, address)
+                        yield round_robin, name, (service_id, address, service_id)
                 if record.name:
                     yield self.containers, address, fold(record.name)
         for address in record.virtual_ips:
             for name in services:
-                yield preferred, name, (service_id, address)
+                yield preferred, name, (service_id, address, service_id)
             if service_id and record.service_name:
                 yield self.services, address, fold(record.service_name)
 
@@ -240,38 +253,47 @@ class _Network:
             names.update(services)
         for address in record.addresses:
             for name in names:
-                yield index, name, (record.service_id, address)
+                yield index, name, (record.service_id, address, record.service_id)
             yield self.containers, address, fold(record.name)
 
-    def find(self, name: str) -> Match | None:
-        direct = self.direct.get(name, ())
-        addresses = {address for _, address in direct}
-        if tasks := self.tasks.get(name):
-            balanced = {service_id for service_id, _ in direct}
-            addresses.update(ip for service_id, ip in tasks if service_id not in balanced)
+    def services_named(self, name: str) -> set[str]:
+        """Return the ids of the services for which a name is ``[tasks.]SERVICE[.SLOT]``."""
+        service, _, slot = name.rpartition(".")
+        forms = {name, name.removeprefix(TASKS_PREFIX), service if is_slot(slot) else name}
+        return {service_id for form in forms for service_id in self.known.get(form, ())}
+
+    def find(self, name: str, only: _Filter | None = None) -> Match | None:
+        direct = _first(name, only, self.direct)
+        addresses = {address for _, address, _ in direct}
+        if tasks := _first(name, only, self.tasks):
+            balanced = {service_id for service_id, _, _ in direct}
+            addresses.update(ip for service_id, ip, _ in tasks if service_id not in balanced)
         if addresses:
             return Match(ORDINARY, addresses)
-        standby = self.standby.get(name, ())
+        standby = _first(name, only, self.standby)
         idle = self.idle.get(name, ())
         expected = [entry for entry in standby if entry[0] not in idle] if idle else standby
         if entries := expected or _first(
-            name, self.unreachable, self.fallback, self.absent_fallback
+            name, only, self.unreachable, self.fallback, self.absent_fallback
         ):
             rank = ORDINARY
-        elif entries := _first(name, self.slots, self.standby_slots, self.fallback_slots):
+        elif entries := _first(name, only, self.slots, self.standby_slots, self.fallback_slots):
             rank = SLOT
         elif standby:
-            return Match(IDLE, {address for _, address in standby})
+            return Match(IDLE, {address for _, address, _ in standby})
         else:
             return None
-        return Match(rank, {address for _, address in entries})
+        return Match(rank, {address for _, address, _ in entries})
 
 
-def _first(name: str, *indexes: _Names) -> Collection[tuple[str, IPAddress]]:
-    """Return a name's entries in the first index that has any."""
+def _first(name: str, only: _Filter | None, *indexes: _Names) -> Collection[_Entry]:
+    """Return a name's entries in the first index that has any of the selected services."""
     for index in indexes:
-        if name in index:
-            return index[name]
+        entries: Collection[_Entry] = index.get(name, ())
+        if only is not None:
+            entries = [entry for entry in entries if only(entry[2])]
+        if entries:
+            return entries
     return ()
 
 
@@ -361,23 +383,71 @@ class NameTable:
         match = self.find(networks, name, links)
         return None if match is None else match.of_version(4 if family == "A" else 6)
 
-    def find(self, networks: Sequence[str], name: str, links: Links = NO_LINKS) -> Match | None:
+    def find(
+        self, networks: Sequence[str], name: str, links: Links = NO_LINKS, service_id: str = ""
+    ) -> Match | None:
         """Resolve a name for a container, or return None if it is unknown.
 
         The whole name is tried on all networks first, then as ``NAME.NETWORK``. Only the first
         match of the best rank counts. As in Docker, a link precedes all other names, and hides its
         alias on its own network.
 
+        A name of the task's own stack never leads to another stack. While it has no ordinary match,
+        it may lead to something outside all stacks, unless it :meth:`is_reserved`.
+
         Args:
             networks: the ids of the container's networks, in its order of preference.
             name: the name; case and a final dot do not matter.
             links: the container's links, in lower case.
+            service_id: the container's service, if it is a task.
         """
         name = fold(name)
+        stack = self._stack_of(networks, service_id)
+        if not stack:
+            return self._find(networks, name, links)
+        own = self._find(networks, name, links, self._in_stack(networks, stack))
+        if (own and own.rank == ORDINARY) or self.is_reserved(networks, name, service_id):
+            return own
+        if own is None and not self._has_service(networks, name, stack):
+            return self._find(networks, name, links)
+        other = self._find(networks, name, links, self._in_stack(networks, ""))
+        return other if other and other.rank == ORDINARY else own
+
+    def is_reserved(self, networks: Sequence[str], name: str, service_id: str) -> bool:
+        """Return whether a task's stack has a service of this name that should have tasks."""
+        stack = self._stack_of(networks, service_id)
+        if not stack:
+            return False
+        for network, label in self._candidates(networks, fold(name)):
+            for form in (label, label.removeprefix(TASKS_PREFIX)):
+                expected = set(network.known.get(form, ())).difference(network.idle.get(form, ()))
+                if any(map(self._in_stack(networks, stack), expected)):
+                    return True
+        return False
+
+    def _has_service(self, networks: Sequence[str], name: str, stack: str) -> bool:
+        """Return whether a name belongs to a service of a stack, with or without tasks."""
+        return any(
+            any(map(self._in_stack(networks, stack), network.services_named(label)))
+            for network, label in self._candidates(networks, name)
+        )
+
+    def _in_stack(self, networks: Sequence[str], stack: str) -> _Filter:
+        return lambda service_id: self._stack_of(networks, service_id) == stack
+
+    def _stack_of(self, networks: Sequence[str], service_id: str) -> str:
+        for network in self._visible(networks):
+            for stack in network.stacks.get(service_id, ()):
+                return stack
+        return ""
+
+    def _find(
+        self, networks: Sequence[str], name: str, links: Links, only: _Filter | None = None
+    ) -> Match | None:
         candidates = self._candidates(networks, name)
         best = None
         for network, label in _follow_links(candidates, links) if links else candidates:
-            match = network.find(label)
+            match = network.find(label, only)
             if match is None:
                 continue
             if match.rank == ORDINARY or ((network.id, name) in links and match.rank == SLOT):
@@ -418,30 +488,33 @@ class NameTable:
         The service does not need to have any tasks.
         """
         name = fold(name)
-        for network, label in self._candidates(networks, name):
-            if label == name:
-                continue
-            service, _, slot = label.rpartition(".")
-            forms = {label, label.removeprefix(TASKS_PREFIX), service if is_slot(slot) else label}
-            if any(form in network.known for form in forms):
-                return True
-        return False
+        return any(
+            label != name and network.services_named(label)
+            for network, label in self._candidates(networks, name)
+        )
 
-    def service_records(self, networks: Sequence[str], name: str) -> list[ServiceRecord] | None:
+    def service_records(
+        self, networks: Sequence[str], name: str, service_id: str = ""
+    ) -> list[ServiceRecord] | None:
         """Return an SRV record per task of a service, or None for an unknown service or port.
 
         The name is ``[_PORT._PROTOCOL.][tasks.]SERVICE[.NETWORK]``, where PORT is a number or a
-        port's name. Without it, the records have the service's only named port, or else 0.
+        port's name. Without it, the records have the service's only named port, or else 0. If the
+        stack of the service ``service_id`` has the name, no other service counts.
         """
         port_name = ""
         protocol = ""
         rest = fold(name)
         if labels := _PORT_LABELS.fullmatch(rest):
             port_name, protocol, rest = labels.groups()
+        stack = self._stack_of(networks, service_id)
+        is_own = stack and self._has_service(networks, rest, stack)
         for network, label in self._candidates(networks, rest):
             service = label if label in network.members else label.removeprefix(TASKS_PREFIX)
             targets: dict[tuple[str, int], int] = {}
             for record in network.members.get(service, ()):
+                if is_own and self._stack_of(networks, record.service_id) != stack:
+                    continue
                 port = _port_of(record, port_name, protocol)
                 if port is not None:
                     slot = record.slot

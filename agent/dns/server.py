@@ -77,7 +77,8 @@ class Server:
     ``networks`` has the ids of its networks, in order of preference. ``group`` owns the server's
     tasks. ``admit`` is awaited before a forwarded reply is sent, even a cached one. ``clock``
     returns monotonic seconds. ``find_bypass`` returns which queries can skip the engine's server.
-    With ``awaits_links``, the first queries wait for :meth:`release`.
+    With ``awaits_links``, the first queries wait for :meth:`release`. ``service_id`` is set if the
+    container is a task.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class Server:
         find_bypass: Callable[[], Awaitable[Bypass | None]] | None = None,
         links: Links = NO_LINKS,
         awaits_links: bool = False,
+        service_id: str = "",
     ) -> None:
         self._held: list[Callable[[], object]] | None = [] if awaits_links else None
         self.find_bypass = find_bypass
@@ -119,13 +121,18 @@ class Server:
         self._closed = False
         self._unknown = FailedNames()
         self._unanswered = FailedNames()  # since the last usable reply of an upstream server
-        self.configure(networks, upstreams, links)
+        self.configure(networks, upstreams, links, service_id)
 
     def configure(
-        self, networks: tuple[str, ...], upstreams: tuple[Upstream, ...], links: Links = NO_LINKS
+        self,
+        networks: tuple[str, ...],
+        upstreams: tuple[Upstream, ...],
+        links: Links = NO_LINKS,
+        service_id: str = "",
     ) -> None:
         self._networks = networks
         self._links = links
+        self._service_id = service_id
         if upstreams != self._upstreams:
             self._unanswered.clear()
         self._upstreams = upstreams
@@ -297,6 +304,7 @@ class Server:
             self._rng,
             MAX_MESSAGE if tcp else query.udp_limit,
             links=self._links,
+            service_id=self._service_id,
             forward_labels=self._forwards_labels,
         )
         if local is not None and self._is_final(local):
@@ -428,7 +436,7 @@ class Server:
                 former_owner=self._names.former_owner(self._networks, name),
             )
             for name, failure in failed.items()
-            if not self._names.find(self._networks, name, self._links)
+            if not self._names.find(self._networks, name, self._links, self._service_id)
         )
 
     def outage(self) -> NameServerOutage | None:

@@ -147,6 +147,7 @@ class DnsService:
         upstreams: tuple[str, ...] = (),
         replaces: tuple[str, ...] = (),
         admit: Admit | None = None,
+        service_id: str = "",
         links: Links = NO_LINKS,
         awaits_links: bool = False,
     ) -> None:
@@ -165,6 +166,7 @@ class DnsService:
             replaces: IPv4 addresses of other name servers whose queries are redirected to this one.
                 Only used when the server starts.
             admit: called with forwarded answers, if the container has outbound rules.
+            service_id: the service of a task, whose stack's names take precedence.
             links: the container's private aliases.
             awaits_links: the engine may report further links. A new server briefly holds its
                 queries until a later call has them all.
@@ -187,7 +189,7 @@ class DnsService:
             self._require_group()
             served = self._served.get(key)
             if served is not None and await _is_reachable(served, netns_path, replaces):
-                served.server.configure(networks, parsed, links)
+                served.server.configure(networks, parsed, links, service_id)
                 served.server.admit = admit
                 if not awaits_links:
                     served.server.release()
@@ -212,6 +214,7 @@ class DnsService:
                     admit=admit,
                     find_bypass=partial(self._bypass_of, key),
                     links=links,
+                    service_id=service_id,
                     awaits_links=awaits_links,
                 )
                 await server.listen(udp, tcp)

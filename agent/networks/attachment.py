@@ -376,6 +376,11 @@ def new_attachment(
     )
 
 
+def service_id_of(attachments: Iterable[Attachment]) -> str:
+    """Return the ID of the service to which a container's endpoints belong, or ""."""
+    return next((own.service.service_id for own in attachments if own.service), "")
+
+
 def links_of(attachments: Iterable[Attachment]) -> Links:
     """Return the links of a container's endpoints, for its DNS server."""
     links = {}

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from agent.dns.redirect import ON_OVERLAY
 from agent.dns.resolvconf import HostNameServers
 from agent.dns.service import DnsService
-from agent.networks.attachment import Attachment, AttachRequest, NetnsOwner, links_of
+from agent.networks.attachment import Attachment, AttachRequest, NetnsOwner, links_of, service_id_of
 from agent.networks.local import LocalNetworks
 from agent.networks.records import limited_interface
 from swarm.linux.netns import netns_exists
@@ -59,6 +59,7 @@ class ContainerDns:
             upstreams=self._upstreams(overlays) if overlays else first.upstreams,
             replaces=self._replaced_servers(first.owner),
             admit=functools.partial(gate.admit, interface) if interface else None,
+            service_id=service_id_of(attachments),
             links=links_of(attachments),
             awaits_links=any(own.links is None for own in attachments),
         )

@@ -28,13 +28,15 @@ class Saved(NamedTuple):
     """The state that the standby DNS server needs while no agent is running.
 
     ``interfaces`` maps the id of each container with outbound rules to its outbound interface,
-    and ``links`` that of each container with links to those.
+    ``links`` that of each container with links to those, and ``services`` that of each task's
+    container to the id of its service.
     """
 
     names: NameTable
     gate: NameGate
     interfaces: Mapping[str, str]
     links: Mapping[str, Links]
+    services: Mapping[str, str]
 
 
 def saved_names(run_dir: Path) -> Saved:
@@ -78,7 +80,9 @@ def saved_names(run_dir: Path) -> Saved:
             interfaces[attachment.container_id] = interface
     lans = Lans(names, lan_files(run_dir, tidy=False))
     lans.restore()
-    return Saved(names, gate, interfaces, _links([*attachments, *lans.attachments()]))
+    everything = [*attachments, *lans.attachments()]
+    services = {own.container_id: own.service.service_id for own in everything if own.service}
+    return Saved(names, gate, interfaces, _links(everything), services)
 
 
 def _links(attachments: Sequence[Attachment]) -> dict[str, Links]:

@@ -144,5 +144,6 @@ def put(names: NameTable, service: pb.ServiceName) -> None:
             aliases=tuple(service.aliases),
             disabled=True,  # A container or running service of this name takes precedence.
             idle=service.idle,
+            stack=service.stack,
         )
         names.put(service.network_id, key, record)

@@ -15,9 +15,11 @@ from manager.rpc.requests import StoreClient
 from manager.scheduler.restarts import after_restart
 from manager.store import TableId, View
 from swarm.api.overswarm.v1 import networks_pb2 as pb
+from swarm.contract import STACK_LABEL
 from swarm.errors import StaleError, UnavailableError
 from swarm.model import Network, Service, ServiceSpec, TaskState
 from swarm.scheduler.constraints import satisfies
+from swarm.settings.one_off import origin_of
 from swarm.specs import restart_policy_of
 
 RECHECK_SECONDS: Final = 5.0
@@ -120,11 +122,14 @@ def service_name(service: Service, network: Network, stopped: Container[str]) ->
     attached = any(config.target in targets for config in configs)
     if not attached and all(vip.network_id != network.id for vip in virtual_ips):
         return pb.ServiceName()
+    labels = service.spec.annotations.labels
+    origin = origin_of(labels)
     message = pb.ServiceName(
         network_id=network.id,
         service_id=service.id,
         name=service.spec.annotations.name,
         idle=_may_be_idle(service.spec) or service.id in stopped,
+        stack=(origin.labels if origin else labels).get(STACK_LABEL, ""),
     )
     for config in configs:
         if config.target in targets:

@@ -351,6 +351,7 @@ class FakeDns:
     served: dict[str, tuple[str, ...]] = field(default_factory=dict)
     upstreams: dict[str, tuple[str, ...]] = field(default_factory=dict)
     links: dict[str, Any] = field(default_factory=dict)
+    services: dict[str, str] = field(default_factory=dict)
     errors: list[SwarmError] = field(default_factory=list)
 
     async def serve(
@@ -362,6 +363,7 @@ class FakeDns:
         upstreams: tuple[str, ...] = (),
         replaces: tuple[str, ...] = (),
         admit: object = None,
+        service_id: str = "",
         links: Any = None,
         awaits_links: bool = False,
     ) -> None:
@@ -372,6 +374,7 @@ class FakeDns:
             self.log.append(("start_dns",))
         self.served[key] = networks
         self.upstreams[key] = upstreams
+        self.services[key] = service_id
         self.links[key] = None if awaits_links else links
 
     async def rename(self, old: str, new: str) -> None:

@@ -7,6 +7,7 @@ import pytest
 from support.samples.networks import CONTAINER, network, request
 
 from agent.networks import NetnsOwner, ServiceConfig
+from agent.networks.saved_names import saved_names
 
 
 @pytest.mark.parametrize("order", list(permutations((1, 2, 3))))
@@ -32,3 +33,9 @@ async def test_servers_on_a_containers_networks_are_asked_from_inside(world):
         await networks.connector.attach(request("backend2"))
         inside = ("overlay:10.0.2.53", "overlay:10.9.0.53")
         assert world.dns.upstreams[CONTAINER] == (*inside, "192.0.2.53")
+
+
+async def test_the_daemon_and_the_keeper_know_the_service_of_a_task(world):
+    async with world.start() as networks:
+        await networks.connector.attach(request(service=ServiceConfig(service_id="s")))
+        assert world.dns.services == saved_names(world.path).services == {CONTAINER: "s"}
