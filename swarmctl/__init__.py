@@ -3,6 +3,7 @@
 - ``cli``: the ``swarm`` command. Start reading here.
 - ``engineapi``: the API process, which serves Docker's Engine API.
 - ``deploy``: translates Compose projects for ``swarm deploy``.
+- ``exposure``: finds the ports that a host keeps private under Compose.
 - ``diagnose``: ``swarm doctor``, ``swarm trace`` and ``swarm connectivity``.
 - ``migrate``: ``swarm migrate``, which takes over a Docker swarm.
 - ``policy``: the checks of ``swarm policy check``.

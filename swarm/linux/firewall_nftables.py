@@ -194,7 +194,7 @@ def _parse_match(left: object, operator: str, right: object) -> Condition:
     try:
         return _parse_comparison(left, operator, right)
     except ValueError:
-        return Condition(f"{left} {operator} {right}")
+        return Condition(f"{left} {operator} {right}", negated=operator == "!=")
 
 
 def _parse_comparison(left: object, operator: str, right: object) -> Condition:

@@ -13,7 +13,7 @@ from swarm.ssh.address import is_remote
 CALLS: Final = {
     "create_directories": "swarmctl.cli.deploy.mount_files:create",
     "doctor": "swarmctl.diagnose.host_report:report",
-    "exposure": "swarmctl.cli.deploy.host_exposure:judge_ports",
+    "exposure": "swarmctl.cli.deploy.exposure:ask_daemon",
     "has_program": "swarmctl.cli.containers.image_hint:has_program",
     "reach": "swarmctl.cli.host_calls:reach",
     "survey_paths": "swarmctl.cli.deploy.mount_files:survey",

@@ -15,7 +15,7 @@ from swarmctl.cli.api import Api
 from swarmctl.cli.at_once import AtOnce
 from swarmctl.cli.deploy.change import Change, Reporter
 from swarmctl.cli.deploy.compose import Compose
-from swarmctl.cli.deploy.exposure import warn_of_exposure
+from swarmctl.cli.deploy.exposure import check_exposure
 from swarmctl.cli.deploy.images import Images
 from swarmctl.cli.deploy.lock import ProjectLock
 from swarmctl.cli.deploy.move import Mover, find_move, real_path_on
@@ -97,8 +97,7 @@ class Deployment:
     def show_plan(self) -> Change:
         """Print the plan, and return the change that carries it out."""
         change = Change(self._api, self._client, self._stack, self._cluster, self._earlier)
-        engine = self._cluster.engine_socket
-        warn_of_exposure(self._project, self._stack, self._cluster, engine, self._api.host)
+        check_exposure(self._project, self._stack, self._cluster, self._api.host)
         self._reporter.print(self._stack)
         change.print_plan()
         for line in self.move.describe() if self.move.is_needed else ():

@@ -1,4 +1,4 @@
-"""A deployment's warnings about ports, with real firewall rules."""
+"""A deployment's refusal of private ports, with real firewall rules."""
 
 import json
 import subprocess
@@ -8,11 +8,12 @@ from unittest.mock import Mock
 import pytest
 
 from swarm.api.docker.swarmkit.objects_pb2 import Network, Service
+from swarm.errors import NotFoundError, UnavailableError
 from swarm.model import Node
-from swarmctl.cli.deploy import exposure, host_exposure
-from swarmctl.cli.host_calls import call_host
+from swarmctl.cli.deploy import exposure
 from swarmctl.deploy.model import ClusterState, Project
 from swarmctl.deploy.translate import translate
+from swarmctl.exposure import judge
 from swarmctl.migrate.options import Options
 
 BRIDGE = "com.docker.network.bridge."
@@ -32,13 +33,49 @@ LAN = "ip address add 192.168.17.5/24 dev eth0;"
 POOL = ["--default-address-pool", "base=10.8.0.0/14,size=24"]
 OWN_SUBNET = {"ipam": {"config": [{"subnet": "fd00::/64"}, {"subnet": "10.5.0.0/24"}]}}
 LOST = "no longer matches it"
+LATER = "join later"
+BAN = "iptables -A DOCKER-USER -s 198.51.100.7 -j DROP"
+FAIL2BAN = """
+iptables -N f2b-web; iptables -A f2b-web -s 198.51.100.7 -j REJECT; iptables -A f2b-web -j RETURN
+iptables -I DOCKER-USER -p tcp -m multiport --dports 80,443 -j f2b-web
+nft add table inet f2b-table
+nft 'add chain inet f2b-table c { type filter hook forward priority -1; }'
+nft add rule inet f2b-table c tcp dport 80 ip saddr 198.51.100.8 reject
+"""
+UFW = """
+iptables -P INPUT DROP; iptables -N ufw-user-forward; iptables -N ufw-reject-forward
+iptables -A ufw-reject-forward -j REJECT; iptables -A FORWARD -j ufw-reject-forward
+"""
+ALLOW = "iptables -A ufw-user-forward -p tcp -j ACCEPT --dport"
+TO_PORT = "iptables -A DOCKER-USER -p tcp -m conntrack --ctorigdstport 8080"
+ETH1 = "ip tuntap add eth1 mode tun; ip address add 10.1.0.5/24 dev eth1;"
 
 
-def call_as_json(host, name, **arguments):
-    return json.loads(json.dumps(call_host(host, name, **json.loads(json.dumps(arguments)))))
+def ufw_docker(subnets="10.0.0.0/8,172.16.0.0/12,192.168.0.0/16"):
+    return f"""{UFW}
+        iptables -A DOCKER-USER -j ufw-user-forward
+        iptables -A DOCKER-USER -m conntrack --ctstate INVALID -j DROP
+        iptables -A DOCKER-USER -s {subnets} -j RETURN
+        iptables -A DOCKER-USER -d {subnets} -m conntrack --ctstate NEW -j DROP
+    """
 
 
-def warnings(
+def on(address):
+    return [PORT | {"host_ip": address}]
+
+
+def labelled(key, value):
+    return {"labels": {f"overswarm.{key}": value}}
+
+
+def ask_judge(method, target, body):
+    """Answer as the daemon does, but in this process, in which the engine's settings are known."""
+    assert (method, target) == ("POST", "/exposure")
+    ports = json.loads(json.dumps(body["ports"]))
+    return {"verdicts": judge.judge_ports(engine_socket="", ports=ports, has_ipv6=body["has_ipv6"])}
+
+
+def refusals(
     monkeypatch,
     *,
     rules="",
@@ -47,20 +84,19 @@ def warnings(
     defaults=(),
     network=(),
     nodes=1,
-    socket="",
+    answer=ask_judge,
     ipv6=False,
     is_deployed=False,
     **service,
 ):
     subprocess.run(["sh", "-ec", SETUP + rules], check=True)
     settings = replace(
-        host_exposure.read_settings(""),
+        judge.read_settings(""),
         engine=Options(engine, dict(file)),
         bridge_defaults=dict(defaults),
         forwards=False,
     )
-    if not socket:
-        monkeypatch.setattr(host_exposure, "read_settings", lambda _: settings)
+    monkeypatch.setattr(judge, "read_settings", lambda _: settings)
     service = {"image": "db", "ports": [PORT], "networks": {"default": None}} | service
     default = {"name": "n", **dict(network)}
     config = {"name": "shop", "services": {"db": service}, "networks": {"default": default}}
@@ -73,10 +109,10 @@ def warnings(
     if is_deployed:
         deployed = {name: Service(spec=item.spec) for name, item in stack.services.items()}
         cluster = replace(cluster, services=deployed)
-    # As over SSH, the question and its answer must survive being JSON.
-    monkeypatch.setattr(exposure, "call_host", call_as_json)
-    exposure.warn_of_exposure(project, stack, cluster, socket)
-    return stack.report.warnings
+    monkeypatch.setattr(exposure, "Api", lambda _: Mock(call=answer))
+    exposure.check_exposure(project, stack, cluster)
+    assert not stack.report.warnings
+    return stack.report.errors
 
 
 @pytest.mark.parametrize(
@@ -85,7 +121,11 @@ def warnings(
         ({"nodes": 2, "ipv6": True}, ""),
         ({"engine": ["--userland-proxy=false"]}, ""),
         ({"engine": ["--userland-proxy=false"], "ipv6": True}, "IPv6 clients"),
-        ({"socket": "/missing"}, "as root"),
+        ({"answer": Mock(side_effect=UnavailableError("no nft"))}, "(no nft): add overswarm.cl"),
+        ({"answer": Mock(side_effect=NotFoundError("page not found"))}, "daemon is older"),
+        ({"answer": None, "deploy": labelled("clients.8080/tcp", "any")}, ""),
+        ({"answer": None, "is_deployed": True}, ""),
+        ({"defaults": LOOPBACK, "deploy": labelled("publish.8080/tcp", "127.0.0.1")}, ""),
         ({"defaults": LOOPBACK}, 'overswarm.publish.8080/tcp: "127.0.0.1"'),
         ({"defaults": LOOPBACK, "ports": [PORT | {"host_ip": "0.0.0.0"}]}, ""),
         ({"defaults": {f"{BRIDGE}gateway_mode_ipv4": "routed"}}, "routed"),
@@ -97,21 +137,47 @@ def warnings(
         ({"engine": ["--iptables=false"], "rules": "iptables -P INPUT DROP"}, LOST),
         ({"rules": "iptables -P INPUT DROP"}, ""),
         ({"rules": f"{USER} --dport 80"}, LOST),
-        ({"rules": f"{USER} --dport 80; {USER} --dport 8080"}, ""),
-        ({"rules": f"{USER} --dport 80", "ports": [PORT | {"mode": "host"}]}, ""),
+        ({"rules": f"{USER} --dport 80; {USER} --dport 8080"}, LATER),
+        ({"rules": f"{USER} --dport 80", "ports": [PORT | {"mode": "host"}]}, LATER),
         ({"rules": f"{USER} --dport 80", "ports": [PORT | {"host_ip": "127.0.0.1"}]}, ""),
         ({"rules": f"{USER} --dport 80", "deploy": {"labels": {"overswarm.clients": "any"}}}, ""),
         ({"rules": f"{USER} -o br-+"}, LOST),
         ({"rules": f"{USER} -d 172.19.0.0/16"}, LOST),
-        ({"rules": f"{USER} -d 172.16.0.0/12"}, ""),
-        ({"rules": f"{USER} -m conntrack --ctorigdstport 8080"}, ""),
+        ({"rules": f"{USER} -d 172.16.0.0/12"}, LATER),
+        ({"rules": f"{USER} -m conntrack --ctorigdstport 8080"}, LATER),
         ({"rules": USER, "nodes": 2}, "other nodes"),
+        # Addresses
+        ({"rules": f"{USER} --dport 80", "ports": on("192.0.2.1")}, LOST),
+        ({"rules": f"{ETH1} {USER} --dport 80", "ports": on("10.1.0.5")}, ""),
+        ({"rules": USER, "ports": on("192.0.2.1")}, ""),
+        ({"rules": USER, "ports": on("0.0.0.0")}, LATER),
+        ({"engine": ["--ip-forward=false"], "ports": on("10.1.0.5")}, ""),
+        # Rules that leave a port public
+        ({"rules": BAN, "nodes": 2}, ""),
+        ({"rules": BAN.replace(".7", ".0/24")}, ""),
+        ({"rules": f"{TO_PORT} -s 198.51.100.7 -j DROP"}, ""),
+        ({"rules": f"{TO_PORT} -s 198.51.100.0/24 -j DROP"}, LATER),
+        ({"rules": f"{TO_PORT} -m mark --mark 1 -j DROP"}, ""),
+        ({"rules": f"{TO_PORT} -m mark ! --mark 1 -j DROP"}, LATER),
+        ({"rules": f"{TO_PORT} -m mark --mark 1 -j RETURN; {TO_PORT} -j DROP"}, LATER),
+        ({"rules": f"{TO_PORT} -m limit --limit 9/s -j RETURN; {TO_PORT} -j DROP"}, ""),
+        ({"rules": f"{NFT} add rule inet f c limit rate over 9/second drop"}, ""),
+        ({"rules": f"{NFT} add rule inet f c meta mark != 1 drop"}, LATER),
+        ({"rules": FAIL2BAN, "nodes": 2, "ipv6": True}, ""),
+        ({"rules": f"{FAIL2BAN} {USER} --dport 80"}, LOST),
+        # ufw
+        ({"rules": UFW, "nodes": 2}, ""),
+        ({"rules": ufw_docker()}, LATER),
+        ({"rules": f"{ufw_docker()} {ALLOW} 80", "nodes": 2}, ""),
+        ({"rules": f"{ufw_docker()} {ALLOW} 80 -s 203.0.113.0/24"}, LATER),
+        ({"rules": ufw_docker("172.17.0.0/16,172.18.0.0/16")}, LOST),
+        ({"rules": f"{ufw_docker('172.17.0.0/16,172.18.0.0/16')} {ALLOW} 80"}, ""),
         # Replies
         ({"rules": f"{REPLY} -s 172.25.0.0/24"}, LOST),
         ({"rules": f"{REPLY} -s 10.5.0.0/24", "network": OWN_SUBNET}, LOST),
         ({"rules": f"{REPLY} -s 172.25.0.0/24", "network": OWN_SUBNET}, ""),
         ({"rules": f"{EGRESS} -d 10.5.0.0/24", "network": OWN_SUBNET}, ""),
-        ({"rules": f"{REPLY} -s 172.16.0.0/12"}, ""),
+        ({"rules": f"{REPLY} -s 172.16.0.0/12"}, LATER),
         ({"rules": f"{REPLY} -s 172.16.0.0/12", "nodes": 2}, "other nodes"),
         ({"rules": f"{REPLY} -p tcp --sport 80"}, LOST),
         ({"rules": f"{REPLY} -p tcp --sport 81"}, ""),
@@ -165,33 +231,16 @@ def warnings(
         ),
     ],
 )
-def test_a_port_that_becomes_more_open_gets_a_warning(own_ports, monkeypatch, case, text):
-    found = warnings(monkeypatch, **case)
-    assert [text in warning for warning in found] == [True] * bool(text), found
-
-
-@pytest.mark.parametrize(
-    ("uid", "is_deployed", "is_asked"), [(0, True, True), (1000, False, True), (1000, True, False)]
-)
-def test_only_root_has_a_deployed_port_judged_again(
-    own_ports, monkeypatch, uid, is_deployed, is_asked
-):
-    monkeypatch.setattr(exposure, "os", Mock(geteuid=lambda: uid))
-    assert bool(warnings(monkeypatch, defaults=LOOPBACK, is_deployed=is_deployed)) == is_asked
-
-
-@pytest.mark.parametrize(("uid", "has_cause"), [(0, True), (1000, False)])
-def test_only_root_is_told_why_the_host_cannot_be_read(own_ports, monkeypatch, uid, has_cause):
-    monkeypatch.setattr(exposure, "os", Mock(geteuid=lambda: uid))
-    (warning,) = warnings(monkeypatch, socket="/missing")
-    assert warning.endswith(")") == has_cause
+def test_a_port_that_would_become_more_open_is_refused(own_ports, monkeypatch, case, text):
+    found = refusals(monkeypatch, **case)
+    assert [text in refusal for refusal in found] == [True] * bool(text), found
 
 
 def test_a_range_is_searched_once_for_each_kind_of_port_and_summarised(own_ports, monkeypatch):
-    search = Mock(wraps=host_exposure.lost_rule)
-    monkeypatch.setattr(host_exposure, "lost_rule", search)
+    search = Mock(wraps=judge.lost_rule)
+    monkeypatch.setattr(judge, "lost_rule", search)
     ports = [{"target": 1000 + n, "published": str(2000 + n)} for n in range(100)]
-    *single, rest = warnings(monkeypatch, rules=f"{USER} --dport 1050:1099", ports=ports)
-    assert (len(single), search.call_count) == (exposure.MAX_WARNINGS, 2)
+    *single, rest = refusals(monkeypatch, rules=f"{USER} --dport 1050:1099", ports=ports)
+    assert (len(single), search.call_count) == (exposure.MAX_REFUSALS, 2)
     assert "port 2050/tcp" in single[0]
     assert "30 more" in rest

@@ -1,25 +1,19 @@
-"""Judges whether a port becomes more open than under Compose, from this host's settings.
-
-It runs on the daemon's host, also if :mod:`swarmctl.cli.deploy.exposure` asks over SSH.
-"""
+"""Judges whether this host's settings keep a port more private under Compose than as a service."""
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import product
+from ipaddress import ip_address, ip_network
+from itertools import chain, product
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from swarm.docker import process
 from swarm.docker.convert import Json
-from swarm.errors import HostError
 from swarm.linux.firewall import Filter
 from swarm.linux.firewall_reader import read_filters
-from swarm.settings import addressing, allowlists
-from swarmctl.cli.deploy.bridge_subnets import declared_subnets, pool_ranges
-from swarmctl.cli.deploy.exposure import OpenPort
 from swarmctl.diagnose.local.firewall import Host, read_host
 from swarmctl.diagnose.local.firewall_changes import MESH
 from swarmctl.diagnose.local.firewall_compose import (
@@ -29,17 +23,14 @@ from swarmctl.diagnose.local.firewall_compose import (
     users_filters,
 )
 from swarmctl.diagnose.local.firewall_connections import InboundConnection, Interface
+from swarmctl.exposure.bridge_subnets import declared_subnets, pool_ranges
+from swarmctl.exposure.ports import OpenPort, address_advice, advice
 from swarmctl.migrate.options import Options
 
 _BRIDGE: Final = "com.docker.network.bridge."
 _BINDING: Final = f"{_BRIDGE}host_binding_ipv4"
 _FREE_PORT: Final = 32768
 _PING_SECONDS: Final = 30.0
-
-
-class _Mesh(NamedTuple):
-    has_ipv6: bool
-    node_count: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +54,7 @@ class HostSettings:
 
 
 def read_settings(engine_socket: str) -> HostSettings:
-    """Raises HostError or OSError, above all for a user other than root."""
+    """Raises HostError or OSError if they cannot be read."""
     options, defaults = Options((), {}), {}
     if engine_socket:
         proc = Path(f"/proc/{process.answering_process(Path(engine_socket), _PING_SECONDS)}")
@@ -79,40 +70,42 @@ def read_settings(engine_socket: str) -> HostSettings:
     )
 
 
-def judge_ports(
-    _: str | None, *, engine_socket: str, ports: Sequence[Json], has_ipv6: bool, node_count: int
-) -> Json:
-    """Return the ``verdicts`` of :func:`_judge`, or the ``error`` that has prevented them.
+def judge_ports(*, engine_socket: str, ports: Sequence[Json], has_ipv6: bool) -> list[str]:
+    """Return for each port the rest of a sentence that refuses it, or an empty string.
 
-    Each of the ``ports`` has the fields of :class:`OpenPort`.
+    Each of the ``ports`` has the fields of :class:`OpenPort`. ``has_ipv6`` describes the routing
+    mesh. Raises HostError or OSError if the host's settings cannot be read.
     """
-    try:
-        settings = read_settings(engine_socket)
-    except (HostError, OSError) as error:
-        return {"error": str(error)}
-    mesh = _Mesh(has_ipv6, node_count)
-    return {"verdicts": [_judge(OpenPort(**port), mesh, settings) for port in ports]}
+    settings = read_settings(engine_socket)
+    return [_judge(OpenPort(**port), settings, has_ipv6=has_ipv6) for port in ports]
 
 
-def _judge(port: OpenPort, mesh: _Mesh, settings: HostSettings) -> str:
-    """Return the rest of a sentence about a port, or nothing if it does not become more open."""
-    key = port.key
-    for network in _bridges(port, settings):
+def _judge(port: OpenPort, settings: HostSettings, *, has_ipv6: bool) -> str:
+    uplinks = [uplink for uplink in settings.host.uplinks if _is_published_on(port, uplink)]
+    for network in _bridges(port, settings) if uplinks else ():
         address = network["driver_opts"].get(_BINDING)
         if address and address != "0.0.0.0" and not port.has_address:
             setting = "ip" if network["name"] == "bridge" else "default-network-opts"
             return (
-                f"is published on all addresses, but Docker's setting {setting} binds it to"
-                f" {address} under Compose: to keep that, add"
-                f' {addressing.PUBLISH}.{key}: "{address}" to deploy.labels'
+                f"would open on all addresses, but Docker's setting {setting} binds it to"
+                f" {address} under Compose: {address_advice(port.key, address)}"
             )
-        if reason := next(_lost_protections(network, port, mesh, settings), ""):
+        reasons = chain(
+            _lost_settings(network, settings, has_ipv6=has_ipv6),
+            _lost_rules(network, port, uplinks, settings),
+        )
+        if reason := next(reasons, ""):
             return (
-                f"may be open to more clients than under Compose, because {reason}: to keep it"
-                f" private, add {allowlists.CLIENTS}.{key} to deploy.labels, with the clients'"
-                ' addresses or "none". The value "any" keeps it open without this warning'
+                f"would be open to more clients than under Compose, because {reason}:"
+                f" {advice(port.key)}"
             )
     return ""
+
+
+def _is_published_on(port: OpenPort, uplink: Interface) -> bool:
+    if not (port.prefixes and uplink.address):
+        return True
+    return any(ip_address(uplink.address) in ip_network(prefix) for prefix in port.prefixes)
 
 
 def _bridges(port: OpenPort, settings: HostSettings) -> Iterator[Json]:
@@ -126,9 +119,7 @@ def _bridges(port: OpenPort, settings: HostSettings) -> Iterator[Json]:
             yield {**network, "driver_opts": options}
 
 
-def _lost_protections(
-    network: Json, port: OpenPort, mesh: _Mesh, settings: HostSettings
-) -> Iterator[str]:
+def _lost_settings(network: Json, settings: HostSettings, *, has_ipv6: bool) -> Iterator[str]:
     engine = settings.engine
     has_nat = engine.switch("iptables") is not False
     has_proxy = engine.switch("userland-proxy") is not False
@@ -138,15 +129,23 @@ def _lost_protections(
         yield "Docker's setting ip-forward does not apply to services"
     if not has_nat and not has_proxy:
         yield "Docker's settings iptables and userland-proxy do not apply to services"
-    if mesh.has_ipv6 and not has_proxy and not network.get("enable_ipv6"):
+    if has_ipv6 and not has_proxy and not network.get("enable_ipv6"):
         yield "IPv6 clients reach it even without Docker's userland-proxy"
+
+
+def _lost_rules(
+    network: Json, port: OpenPort, uplinks: Sequence[Interface], settings: HostSettings
+) -> Iterator[str]:
+    engine = settings.engine
+    has_nat = engine.switch("iptables") is not False
     name = network["driver_opts"].get(f"{_BRIDGE}name", "br-0")
     filters, host = settings.filters, settings.host
     declared = declared_subnets(network, engine)
     local = [*host.local, *declared]
-    spreads = mesh.has_ipv6 or mesh.node_count > 1
+    # Other nodes count even if there are none yet, because nothing checks the port when one joins.
+    spreads = not port.prefixes or any(ip_network(text).num_addresses > 1 for text in port.prefixes)
     restriction = ""
-    for uplink, subnet in product(host.uplinks, declared or settings.pool_ranges):
+    for uplink, subnet in product(uplinks, declared or settings.pool_ranges):
         number = str(port.published or _FREE_PORT)
         after = InboundConnection(uplink=uplink, mesh=MESH, protocol=port.protocol, port=number)
         bridge = Interface(name, subnet) if has_nat else None
@@ -158,8 +157,9 @@ def _lost_protections(
             settings.lost_rules[key] = lost_rule(filters, before, after, local)
         if rule := settings.lost_rules[key]:
             yield f"{rule} no longer matches it"
-        if spreads and key not in settings.restrictions:
-            settings.restrictions[key] = restricting_rule(filters, before, local)
-        restriction = restriction or settings.restrictions.get(key, "")
+        if spreads and not restriction:
+            if key not in settings.restrictions:
+                settings.restrictions[key] = restricting_rule(filters, before)
+            restriction = settings.restrictions[key]
     if restriction:
-        yield f"{restriction} covers neither other nodes nor IPv6"
+        yield f"{restriction} does not cover other nodes, including those that join later"
