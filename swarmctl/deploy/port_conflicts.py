@@ -119,14 +119,16 @@ def _check_hosts(stack: Stack, cluster: ClusterState, service: StackService) -> 
         if partly := {node_id for node_id, _ in users} - taken:
             report.warn(
                 f"another program has port {key} of localhost on {cluster.hostnames(partly)}, so"
-                " clients that connect there do not reach the service"
+                " clients that connect there do not reach the service: stop it, or publish another"
+                " port"
             )
     unchecked = {
         key for key in cluster.unasked if cluster.nodes[key].status.state is NodeState.READY
     }
     if unchecked and (new := ports.keys() - published.keys()):
         report.warn(
-            f"{cluster.hostnames(unchecked)} could not be asked whether port {listed(new)} is free"
+            f"{cluster.hostnames(unchecked)} could not be asked whether port {listed(new)} is free:"
+            " run 'swarm doctor' after the deployment"
         )
 
 

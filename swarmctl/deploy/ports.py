@@ -28,10 +28,10 @@ def published_ports(
     for entry in service["ports"]:
         port = PortConfig(
             name=entry.get("name"),
-            protocol=_choice_or_default("protocol", entry.get("protocol"), report),
+            protocol=choice(PortConfig, "protocol", entry.get("protocol"), "ports: the protocol"),
             target_port=entry["target"],
             published_port=_number(str(entry.get("published") or 0), report),
-            publish_mode=_choice_or_default("publish_mode", entry.get("mode"), report),
+            publish_mode=_mode(entry.get("mode"), report),
         )
         key = port_key(port)
         if ports.setdefault(key, port) != port:
@@ -66,10 +66,10 @@ def describe_ports(spec: ServiceSpec) -> list[str]:
     return lines
 
 
-def _choice_or_default(field: str, text: str | None, report: Report) -> Any:
-    """Convert a port's protocol or mode. Docker accepts unknown ones, so they get a warning."""
+def _mode(text: str | None, report: Report) -> Any:
+    """Convert a port's mode. Compose accepts any, so an unknown one gets only a warning."""
     try:
-        return choice(PortConfig, field, text, f"ports: the {field.removeprefix('publish_')}")
+        return choice(PortConfig, "publish_mode", text, "ports: the mode")
     except InvalidArgumentError as error:
         report.warn(f"{error}, so the default is used")
         return None
@@ -91,5 +91,8 @@ def _number(published: str, report: Report) -> int:
     if not first.isdecimal() or int(first) > _MAX_PORT:
         raise InvalidArgumentError(f"ports: {published!r} is not a port number")
     if last:
-        report.warn(f"ports: only {first} of the range {published} is used, by all replicas")
+        report.warn(
+            f"ports: only {first} of the range {published} is used, by all replicas: send their"
+            " clients to that port"
+        )
     return int(first)
