@@ -6,6 +6,7 @@
 - ``exposure``: finds the ports that a host keeps private under Compose.
 - ``diagnose``: ``swarm doctor``, ``swarm trace`` and ``swarm connectivity``.
 - ``migrate``: ``swarm migrate``, which takes over a Docker swarm.
+- ``stack_files``: keeps the host addresses of ports for ``swarm stack deploy``.
 - ``policy``: the checks of ``swarm policy check``.
 - ``flows``: connection records and suggested policy rules.
 - ``stats``: collects the resource usage of tasks.

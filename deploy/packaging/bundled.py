@@ -35,6 +35,7 @@ LINKED = {
     ),
     "aiohttp": "llhttp (MIT)",
     "pynacl": "libsodium (ISC)",
+    "pyyaml": "libyaml (MIT)",
     "uvloop": "libuv (MIT)",
 }
 """The C libraries inside wheels."""

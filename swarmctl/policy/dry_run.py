@@ -32,9 +32,11 @@ _MANAGER: Final = {"Swarm": {"LocalNodeState": "active", "ControlAvailable": Tru
 
 
 def read_stack(
-    docker: str, arguments: Sequence[str], environment: Mapping[str, str], stdin: bytes = b""
+    docker: str, arguments: Sequence[str], env: Mapping[str, str], **options: Any
 ) -> Specs:
     """Return the specs that ``docker stack deploy ARGUMENTS`` would create in an empty swarm.
+
+    ``env`` and ``options`` are for ``subprocess.run``.
 
     Raises:
         InvalidArgumentError: the docker command refuses the arguments or the files.
@@ -45,12 +47,12 @@ def read_stack(
         thread.start()
         try:
             done = subprocess.run(
-                [docker, "stack", "deploy", *arguments, "--resolve-image=never"],
-                env={**environment, "DOCKER_HOST": f"unix://{directory}/api"},
-                input=stdin,
+                [docker, "stack", "deploy", "--resolve-image=never", *arguments],
+                env={**env, "DOCKER_HOST": f"unix://{directory}/api"},
                 capture_output=True,
                 timeout=TIMEOUT,
                 check=False,
+                **options,
             )
         except subprocess.TimeoutExpired as error:
             raise HostError(

@@ -7,7 +7,7 @@ For a project that plain Compose runs, ``move`` stops its ``old_containers`` aro
 
 Before the command changes anything, ``validation`` sends the planned objects to the leader.
 :mod:`manager.rpc.plans` applies them with the same functions as real requests, in a transaction
-that it then abandons. ``exposure`` compares who can reach the ports before and afterwards.
+that it then abandons. ``exposure`` refuses the ports that were private under Compose.
 
 Over SSH, each call that waits for another costs a round trip, so independent ones go through
 :class:`swarmctl.cli.at_once.AtOnce`. ``tests/lab/test_deploy.py`` counts those that remain.

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -14,6 +13,7 @@ from swarmctl.cli.parsing.options import flag, option, repeatable
 from swarmctl.cli.printing.output import print_objects, print_warning
 
 if TYPE_CHECKING:
+    from swarmctl.stack_files.files import StackFiles
     from swarmctl.warnings.policy import Finding, Specs
 
 
@@ -52,30 +52,33 @@ def check(host: str | None, stack: str, files: Sequence[str], strict: bool, form
     return int(not passes)
 
 
-def warn_before_deploying(host: str | None, arguments: Sequence[str], stdin: bytes) -> None:
-    """Print the warnings about a stack that ``docker stack deploy`` would not show."""
+def warn_before_deploying(host: str | None, files: StackFiles, name: str) -> Collection[str] | None:
+    """Print the warnings about a stack that ``docker stack deploy`` would not show.
+
+    Return the names of the services in its files, or None if they are not known.
+    """
     from swarm.api import codec
     from swarm.model import ServiceSpec
     from swarm.reports.writers import sticky_warnings
-    from swarmctl.policy.dry_run import read_stack
     from swarmctl.warnings.policy import SERVICE
 
     try:
         cluster = _cluster(host)
     except SwarmError:  # the docker command will report the error
-        return
+        return None
     try:
-        stack = read_stack(find_docker(), arguments, docker_environment(), stdin)
+        stack = files.specs(name)
     except SwarmError as error:
         print_warning(f"the stack's policy was not checked: {error}")
-        return
+        return None
     for finding in cluster.of_stack(stack):
         # The docker command itself prints the warnings for services that it updates.
         if finding.kind != SERVICE or finding.name not in cluster.services:
             print_warning(str(finding))
-    for name in sorted(stack.services.keys() - cluster.services.keys()):
-        for warning in sticky_warnings(codec.decode(ServiceSpec, stack.services[name])):
+    for new in sorted(stack.services.keys() - cluster.services.keys()):
+        for warning in sticky_warnings(codec.decode(ServiceSpec, stack.services[new])):
             print_warning(warning)
+    return stack.services.keys()
 
 
 def _cluster(host: str | None) -> Specs:
@@ -96,13 +99,12 @@ def _of_cluster(host: str | None, stack: str) -> list[Finding]:
     return list(specs.of_stack(part))
 
 
-def _of_files(host: str | None, files: Iterable[str], name: str) -> list[Finding]:
-    from swarmctl.policy.dry_run import read_stack
+def _of_files(host: str | None, files: Sequence[str], name: str) -> list[Finding]:
+    from swarmctl.stack_files.files import StackFiles
     from swarmctl.warnings.policy import Specs
 
-    arguments = [*(f"--compose-file={file}" for file in files), name or "stack"]
-    stdin = sys.stdin.buffer.read() if "-" in files else b""
-    stack = read_stack(find_docker(), arguments, docker_environment(), stdin)
+    names = [part for file in files for part in file.split(",")]
+    stack = StackFiles(find_docker(), names, docker_environment()).specs(name or "stack")
     try:
         cluster = _cluster(host)
     except SwarmError as error:

@@ -20,7 +20,7 @@ HOST_COMMANDS = (
 """Modules that may import anything once their commands run."""
 
 LINUX_IMPORTS = (
-    ("swarmctl.cli.services.stack", "swarm.linux.libc"),  # only if sys.platform is linux
+    ("swarmctl.stack_files.files", "swarm.linux.libc"),  # only if sys.platform is linux
     ("swarm.scheduler.client", "swarm.net.dialer"),  # only for a client certificate
 )
 
