@@ -16,13 +16,16 @@ from swarm.model import JobStatus, Service, SlotState, Task, TaskState
 from swarm.reports.job_health import is_scheduled
 from swarm.reports.task_errors import shareable_error
 from swarm.specs import restart_policy_of
-from swarm.util.durations import SECOND
+from swarm.util.durations import HOUR, SECOND
 
 MAX_SLEEP: Final = 60 * SECOND
 """Longest time between two checks of a scheduled job, in nanoseconds.
 
 The wall clock may be adjusted while the job waits.
 """
+
+DEFAULT_HOURS: Final = 24
+"""How long a run without a time limit may take, if it holds up the next one."""
 
 
 class Runs:
@@ -78,8 +81,7 @@ class Runs:
             or (slot.is_occupied and not (drops_pending and _is_pending(slot)))
             for slot in slots
         )
-        limit = time_limit(spec)
-        deadline = None if limit is None else (status.last_execution or 0) + limit
+        deadline, excess = self._deadline()
         if is_busy and (deadline is None or self._now < deadline):
             self._wake(deadline)
             self._wake(status.next_execution)
@@ -90,9 +92,7 @@ class Runs:
         errors = [self._error(slot) for slot in used if not _is_complete(slot)]
         errors = [error for error in errors if error][:1]  # one example is enough
         if is_busy:
-            errors.insert(
-                0, f"it exceeded its time limit of {spec.annotations.labels[TIMEOUT_LABEL]}"
-            )
+            errors.insert(0, excess)
         self._plan.job = end_run(
             status,
             completed=len(ends),
@@ -100,6 +100,19 @@ class Runs:
             error="; ".join(errors) or "a task was stopped, or its node was lost",
             time=max(ends) if ends and len(ends) == total else self._now,
         )
+
+    def _deadline(self) -> tuple[int | None, str]:
+        """Return when the present run is stopped, if ever, and its error in that case."""
+        spec = self._service.spec
+        started = self._status.last_execution or 0
+        if limit := time_limit(spec):
+            text = spec.annotations.labels[TIMEOUT_LABEL]
+            return started + limit, f"it exceeded its time limit of {text}"
+        if self._status.next_execution is None:
+            return None, ""
+        deadline = max(started + DEFAULT_HOURS * HOUR, self._status.next_execution)
+        excess = f"it ran for over {DEFAULT_HOURS} hours and held up the next run"
+        return deadline, f"{excess}: if it needs longer, set the label {TIMEOUT_LABEL}"
 
     def _error(self, slot: Slot) -> str:
         """Return the latest error of a slot in this run."""

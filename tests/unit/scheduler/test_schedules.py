@@ -26,7 +26,7 @@ from swarm.contract import (
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import FEATURES_LABEL
 from swarm.model import EngineDescription, JobStatus, NodeDescription, NodeRole
-from swarm.util.durations import SECOND
+from swarm.util.durations import HOUR, SECOND
 
 
 def job(expression, zone="UTC", mode="job"):
@@ -102,6 +102,31 @@ def test_a_run_that_hangs_is_stopped_and_the_last_success_is_kept(world, mode):
     world.agents.is_calm = True
     world.run(300)
     assert (status(world).last_result, status(world).last_error) == ("completed", "")
+
+
+@pytest.mark.parametrize(
+    ("labels", "hours"),
+    [
+        ({SCHEDULE_LABEL: RARELY}, 24),
+        ({SCHEDULE_LABEL: "0 23 */2 * *"}, 48),
+        ({SCHEDULE_LABEL: RARELY, TIMEOUT_LABEL: "30h"}, 30),
+    ],
+)
+def test_a_run_that_hangs_does_not_hold_up_the_next_ones_for_ever(world, labels, hours):
+    world.checker.check = lambda _: None  # its model of delays needs a steady clock
+    deploy(world, labelled(world.spec("web", "job", behaviour="hangs"), labels))
+    world.offset += status(world).next_execution - world.now()
+    world.run(70)
+    (first,) = running(world)
+    world.offset += (hours - 1) * HOUR
+    world.run(70)
+    assert running(world) == [first]
+    world.offset += HOUR
+    world.run(90)
+    (second,) = running(world)
+    assert second.id != first.id
+    assert status(world).last_result == "failed: 0 of 1 tasks completed"
+    assert (TIMEOUT_LABEL in status(world).last_error) == (TIMEOUT_LABEL not in labels)
 
 
 def test_a_task_that_was_given_up_is_not_revived_by_a_new_schedule(world):
