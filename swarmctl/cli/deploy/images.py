@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import quote
 
 from swarm.api.docker.swarmkit.types_pb2 import Platform
 from swarm.client import Client
@@ -21,7 +20,7 @@ from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.old_images import free_replaced_images, tag_built_image
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.images import await_push
-from swarmctl.cli.services.registry import registry_auth
+from swarmctl.cli.services.registry import look_up, registry_auth
 from swarmctl.deploy import pull_policy
 from swarmctl.deploy.image_volumes import choose_volumes, is_disposable, needs_listed_volumes
 from swarmctl.deploy.model import (
@@ -320,8 +319,7 @@ class Images:
         return PinnedImage(reference, service.spec.task.placement.platforms)
 
     def _look_up(self, image: str, version: str) -> PinnedImage:
-        headers = {"X-Registry-Auth": registry_auth(image)}
-        found = self.api.call("GET", f"/distribution/{quote(version, '/:@')}/json", headers=headers)
+        found = look_up(self.api, version, registry_auth(image))
         platforms = []
         for platform in found.get("Platforms") or ():
             # Nodes report 32-bit ARM under several names, so Docker leaves it unspecified.

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
 import click
 
-from swarm.errors import NotFoundError
+from swarm.errors import NotFoundError, SwarmError
+from swarm.images.reference import PREFIX
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.containers.image_hint import looks_like_image, warn_about_image
 from swarmctl.cli.parsing.help import SectionedCommand
@@ -17,7 +19,6 @@ from swarmctl.cli.parsing.options import (
     COUNT,
     KEY_VALUE,
     add_options,
-    flag,
     option,
     pass_api,
     repeatable,
@@ -39,7 +40,8 @@ from swarmctl.cli.services.wait import wait_options, wait_until_converged
 _LOCAL_NETWORKS: Final = frozenset({"host", "bridge"})
 _HEADINGS: Final = {
     "Service": (
-        "name image args mode replicas label* with-registry-auth force rollback detach quiet"
+        "name image no-resolve-image args mode replicas label* with-registry-auth force rollback"
+        " detach quiet"
     ),
     "Container": "env* entrypoint workdir hostname container-label* init tty stop-* log-*",
     "Published ports": "publish* clients*",
@@ -76,11 +78,7 @@ def _options(*, for_update: bool) -> list[Any]:
         repeatable("--cap-drop", "Drop a Linux capability", "NAME"),
         switch("--no-healthcheck", "Disable the HEALTHCHECK of the image"),
         switch("--with-registry-auth", "Send your registry credentials to the nodes"),
-        flag(
-            "--no-resolve-image",
-            "No effect: tags are never resolved to digests",
-            expose_value=False,
-        ),
+        switch("--no-resolve-image", "Do not pin the image's tag to its present digest"),
     ]
     return options[::-1]
 
@@ -129,7 +127,9 @@ def create(api: Api, command: tuple[str, ...], wait: bool, quiet: bool, **values
     flags = _by_option(values)
     may_be_image = not flags["--image"] and _warn_if_image(api, command, flags)
     spec = new_spec(command, flags, partial(_resolve, api))
-    answer = api.call("POST", "/services/create", spec, _credentials(spec, flags))
+    credentials = _credentials(spec, flags)
+    with _pinned_image(api, spec, flags, credentials):
+        answer = api.call("POST", "/services/create", spec, credentials)
     print_warnings(answer)
     service_id = answer["ID"]
     if may_be_image:
@@ -197,7 +197,37 @@ def update(
 def _update(api: Api, name: str, flags: Flags) -> None:
     service = api.get(path("services", name))
     update_spec(service["Spec"], flags, partial(_resolve, api))
-    send_update(api, service, _credentials(service["Spec"], flags), registryAuthFrom="spec")
+    credentials = _credentials(service["Spec"], flags)
+    with _pinned_image(api, service["Spec"], flags, credentials):
+        send_update(api, service, credentials, registryAuthFrom="spec")
+
+
+@contextmanager
+def _pinned_image(
+    api: Api, spec: Json, flags: Flags, credentials: Mapping[str, str]
+) -> Iterator[None]:
+    """Add the digest to the tag of ``--image``, so that no later task runs another version.
+
+    If the registry does not answer, that is reported once the enclosed request has succeeded.
+    """
+    image = flags["--image"]
+    problem = None
+    if image and not (flags["--no-resolve-image"] or "@" in image or image.startswith(PREFIX)):
+        from swarmctl.cli.services.registry import look_up
+
+        try:
+            found = look_up(api, image, credentials.get("X-Registry-Auth", ""))
+        except SwarmError as error:
+            problem = error
+        else:
+            digest = found["Descriptor"]["digest"]
+            spec["TaskTemplate"]["ContainerSpec"]["Image"] = f"{image}@{digest}"
+    yield
+    if problem:
+        print_warning(
+            f"cannot find {image} in its registry ({problem}), so its tasks may run different"
+            " versions: add --with-registry-auth if it is private, or use 'swarm image push'"
+        )
 
 
 def _by_option(values: dict[str, Any]) -> Flags:

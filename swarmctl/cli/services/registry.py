@@ -1,4 +1,4 @@
-"""Registry credentials, as ``docker login`` stores them.
+"""Registry credentials, as ``docker login`` stores them, and lookups of images.
 
 Source: docker/cli ``cli/config``, docker-credential-helpers.
 """
@@ -11,13 +11,22 @@ import os
 import subprocess
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import quote
 
 from swarm.errors import HostError
+from swarmctl.cli.api import Api
 
 DOCKER_HUB: Final = "https://index.docker.io/v1/"
 HELPER_SECONDS: Final = 30
 
 _HUB_HOSTS: Final = frozenset({"docker.io", "index.docker.io", "registry-1.docker.io"})
+
+
+def look_up(api: Api, image: str, auth: str) -> dict[str, Any]:
+    """Return an image's descriptor and platforms, for which the engine asks its registry."""
+    target = f"/distribution/{quote(image, '/:@')}/json"
+    found: dict[str, Any] = api.call("GET", target, headers={"X-Registry-Auth": auth})
+    return found
 
 
 def registry_auth(image: str) -> str:

@@ -39,7 +39,7 @@ def test_every_option_of_a_service_has_a_heading(contexts, name):
     grouped = contexts[name].get_help().partition("Other options:")[0]
     options = [param for param in contexts[name].command.params if isinstance(param, click.Option)]
     listed = re.findall(r"(?m)^  (?:-\w, )?(--[\w-]+)", grouped)
-    assert sorted([*listed, "--no-resolve-image"]) == sorted(option.opts[-1] for option in options)
+    assert sorted(listed) == sorted(option.opts[-1] for option in options)
 
 
 def test_examples_use_commands_and_options_that_exist(contexts):
@@ -63,7 +63,7 @@ def test_the_daemons_switches_show_their_real_defaults(contexts):
 @pytest.mark.parametrize("name", ["swarm service create", "swarm service update"])
 def test_arguments_are_not_listed_as_options(contexts, name):
     _, _, others = contexts[name].get_help().partition("Other options:")
-    assert re.findall(r"(?m)^  (?:-h, )?(\S+)", others) == ["--help", "--no-resolve-image"]
+    assert re.findall(r"(?m)^  (?:-h, )?(\S+)", others) == ["--help"]
 
 
 def test_no_option_shows_two_defaults(contexts):

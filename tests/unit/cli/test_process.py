@@ -30,7 +30,9 @@ def run(tmp_path, capsys):
 def created(monkeypatch):
     specs = []
 
-    def call(_, method, target, body, headers):
+    def call(_, method, target, body=None, headers=None):
+        if target.startswith("/distribution/"):
+            return {"Descriptor": {"digest": "sha256:1"}}
         specs.append(body)
         return {"ID": "id"}
 
@@ -112,7 +114,7 @@ def test_a_service_is_created_anyway_and_the_suggestion_works(run, created, give
     mistaken, meant = created
     assert mistaken.pop("TaskTemplate")["ProcessSpec"]["Args"] == [IMAGE, *arguments]
     container = meant.pop("TaskTemplate")["ContainerSpec"]
-    assert (container["Image"], container["Args"]) == (IMAGE, arguments)
+    assert (container["Image"], container["Args"]) == (f"{IMAGE}@sha256:1", arguments)
     assert meant == mistaken
 
 

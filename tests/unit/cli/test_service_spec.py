@@ -19,6 +19,8 @@ from swarmctl.cli.services.flags import COLLECTIONS, SETTINGS
 from swarmctl.cli.services.mounts import mount
 from swarmctl.cli.tree import swarm
 
+DIGEST = f"sha256:{'ab' * 32}"
+
 
 @pytest.fixture
 def run(monkeypatch):
@@ -31,7 +33,11 @@ def run(monkeypatch):
             kind, name = target.partition("?")[0].split("/")[1:]
             return {"ID": f"{kind}-{name}", "Version": {"Index": 1}, "Spec": copy.deepcopy(spec)}
 
-        def call(_, method, target, body, headers):
+        def call(_, method, target, body=None, headers=None):
+            if target == "/distribution/r.example/db:16/json":
+                return {"Descriptor": {"digest": DIGEST}}
+            if method == "GET":
+                raise SwarmError("no such image")
             sent.append(body)
             return {"ID": "id"}
 
@@ -377,3 +383,25 @@ def test_an_option_sets_the_label_that_its_help_names(run, option, value, suffix
     labels = run(f"create --image nginx {option} '{value}'")["Labels"]
     assert list(labels) == [label]
     assert labels[label].startswith(value.rpartition("=")[2])
+
+
+@pytest.mark.parametrize("command", ["create", "update db"])
+@pytest.mark.parametrize(
+    ("options", "image", "warns"),
+    [
+        ("r.example/db:16", f"r.example/db:16@{DIGEST}", False),
+        ("r.example/db:16 --no-resolve-image", "r.example/db:16", False),
+        (f"other@{DIGEST}", f"other@{DIGEST}", False),
+        ("overswarm.invalid/db:1", "overswarm.invalid/db:1", False),
+        ("local", "local", True),
+    ],
+)
+def test_a_tag_is_pinned_to_its_digest(run, capsys, command, options, image, warns):
+    old = stored(run("create --image old --no-resolve-image"))
+    assert container(run(f"{command} --image {options}", old))["Image"] == image
+    assert ("may run different versions" in capsys.readouterr().err) == warns
+
+
+def test_an_update_without_an_image_keeps_the_tag(run):
+    old = stored(run("create --image r.example/db:16 --no-resolve-image"))
+    assert container(run("update --force db", old))["Image"] == "r.example/db:16"
