@@ -24,6 +24,7 @@ from manager.cluster.tasks import (
 from manager.scheduler.plan import Survey
 from manager.scheduler.planner import plan_service
 from manager.scheduler.restarts import has_finished
+from manager.scheduler.rolling import NO_NODE_WAIT
 from manager.scheduler.slot_report import SCHEDULER_WAIT, SlotReporter, State
 from manager.scheduler.slots import Slot, group_by_slot, is_global
 from manager.scheduler.updates import Update
@@ -49,7 +50,6 @@ from swarm.specs import update_config_of
 _EXTERNAL_WAIT: Final = RolloutWait(
     WaitCause.EXTERNAL_SCHEDULER, "waiting for an external scheduler"
 )
-_NO_NODE_WAIT: Final = RolloutWait(WaitCause.PLACEMENT, "waiting for a node that may run it")
 _ENDED: Final = frozenset({SlotPhase.COMPLETED, SlotPhase.GIVEN_UP})
 
 _Progress = tuple[RolloutPhase, RolloutWait | None]
@@ -178,7 +178,7 @@ class _Reporter:
             wait = most_important((wait, self._pause_of_update(survey)))
             return RolloutPhase.UPDATING, survey.obstacle or wait or SCHEDULER_WAIT
         if is_global(self._service) and not report.wanted:
-            return RolloutPhase.CONVERGING, _NO_NODE_WAIT
+            return RolloutPhase.CONVERGING, NO_NODE_WAIT
         if report.ready >= report.wanted:
             planned: list[Task] = []
             for slot in survey.slots:

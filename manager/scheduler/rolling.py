@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Final
 
+from manager.cluster.services import UpdateKind
 from manager.cluster.tasks import is_active
 from manager.scheduler.absent_nodes import awaited_node, left_out
 from manager.scheduler.context import Context
@@ -15,6 +17,9 @@ from manager.scheduler.slots import Slot, is_global
 from manager.scheduler.updates import Update
 from swarm.model import NodeAvailability, TaskState, UpdateStatus
 from swarm.presence import is_disconnected
+from swarm.reports.rollout import RolloutWait, WaitCause
+
+NO_NODE_WAIT: Final = RolloutWait(WaitCause.PLACEMENT, "waiting for a node that may run it")
 
 
 class Roller:
@@ -83,19 +88,25 @@ class Roller:
         """Return the update's new status if it has completed, or its message has changed."""
         service = self._service
         survey = self._plan.survey
-        awaited = awaited_node(self._view, self._update, survey.involved)
+        awaited = awaited_node(self._view, self._update, survey.involved) or self._missing_node()
         completed = None if awaited else self._update.completion(survey.involved, self._plan)
         if completed is None:
             survey.obstacle = awaited or handover.obstacle()
         else:
-            ending = left_out(self._view, survey.slots)
-            if is_global(service) and not (ending or survey.wanted or survey.frozen):
-                ending = " without a task, because no available node meets the constraints"
-            message = completed.message + ending
+            message = completed.message + left_out(self._view, survey.slots)
             service = replace(service, update_status=replace(completed, message=message))
         survey.old_version = find_old_version(self._view, service, survey, self._now)
         status = Update(service, self._now).explained(survey.obstacle, survey.old_version)
         return None if status == self._service.update_status else status
+
+    def _missing_node(self) -> RolloutWait | None:
+        """Return the wait of a global service's update or rollback that no node can run."""
+        survey = self._plan.survey
+        if not (self._update.is_active and is_global(self._service)):
+            return None
+        if UpdateKind.of(self._service) not in {UpdateKind.UPDATE, UpdateKind.ROLLBACK}:
+            return None
+        return None if survey.wanted or survey.frozen else NO_NODE_WAIT
 
     def is_postponed(self, slot: Slot) -> bool:
         """Return whether a frozen slot has a task that an update must count, and wait for.

@@ -12,7 +12,7 @@ from conformance import outcomes
 from conformance.histories import verdict
 from conformance.histories.archive import Archive
 from conformance.histories.cluster import Status
-from conformance.histories.comparison import ASPECTS, WITHOUT_TASK
+from conformance.histories.comparison import ASPECTS, WITHOUT_NODE
 from conformance.histories.drains import DrainGroup
 from conformance.histories.generator import MAX_REPLICAS, generate
 from conformance.histories.journal import lowest_overlap
@@ -277,7 +277,7 @@ EXAMPLES = {
     ),
     "No node suits a global service": (
         history(mode="global", constraint=NO_NODE),
-        seen([], replicas=None, message=WITHOUT_TASK),
+        seen([], "updating", "hangs", replicas=None, message=WITHOUT_NODE),
         seen([], "", "hangs", replicas=None),
     ),
     "A change itself replaces no task": (SOUND, seen([1, 1]), seen([1, 1], "")),

@@ -9,7 +9,7 @@ from swarm.compat_messages import describe_old_version
 
 ASPECTS = ("version", "replicas", "serving", "runs", "state", "command")
 """The fields of an observation that must be equal, unless ours is better or has a rule."""
-WITHOUT_TASK = "completed without a task"
+WITHOUT_NODE = "waiting for a node that may run it"
 """What an update says if no node meets the constraints of its global service."""
 
 
@@ -66,8 +66,7 @@ class Comparison:
     def is_deployed(self, seen: Observation) -> bool:
         """Return whether the spec's version, and no other, serves or has run in every slot."""
         if seen.replicas is None and not self.wanted(seen):
-            # A documented loss: this success is kept for scripts, although Docker reports none.
-            return not seen.serving and WITHOUT_TASK in seen.message
+            return False  # No node can run this global service.
         return (seen.runs if self.is_job else seen.serving) == [seen.version] * self.wanted(seen)
 
     @property

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from operator import attrgetter
 
-from conformance.histories.comparison import WITHOUT_TASK, Comparison
+from conformance.histories.comparison import WITHOUT_NODE, Comparison
 
 
 @dataclass(frozen=True)
@@ -22,9 +22,9 @@ class Rule:
     applies: Callable[[Comparison], bool]
 
 
-def _completes_without_task(case: Comparison) -> bool:
-    is_switched_off = WITHOUT_TASK in case.ours.message and not case.wanted(case.ours)
-    return is_switched_off and (case.ours.state, case.ours.command) == ("completed", "succeeds")
+def _waits_for_any_node(case: Comparison) -> bool:
+    lacks_node = WITHOUT_NODE in case.ours.message and not case.wanted(case.ours)
+    return lacks_node and case.ours.state in {"updating", "rollback_started"}
 
 
 def _completes_without_replacing(case: Comparison) -> bool:
@@ -48,7 +48,7 @@ def _undoes_failed_release(case: Comparison) -> bool:
 
 RULES = (
     Rule("A rollback after a resumed update fails", {"version", "serving"}, _undoes_failed_release),
-    Rule("No node suits a global service", {"state", "command"}, _completes_without_task),
+    Rule("No node suits a global service", {"state"}, _waits_for_any_node),
     Rule("A change itself replaces no task", {"state"}, _completes_without_replacing),
     Rule("A service changes while its update lacks a node", {"state", "command"}, _keeps_waiting),
     Rule(

@@ -218,13 +218,25 @@ def test_new_constraints_that_a_lost_task_meets_do_not_lift_the_restart_limit(wo
     assert tasks(world, TaskState.REJECTED) == attempts
 
 
-def test_a_rollback_restores_a_global_service_that_had_lost_its_nodes(world):
-    deploy(world, world.spec("web", "global", condition="none"))
+def lose_nodes(world, **settings):
+    deploy(world, world.spec("web", "global", **settings))
     for node in world.store.view.nodes:
         world.set_label(node.id, "no")
     world.update("web", lambda spec: constrained(spec, ["node.labels.ok==yes"]))
     world.run(10)
-    assert message(world).startswith("update completed without a task, because no available node")
+    waiting = "update in progress; waiting for a node that may run it"
+    assert (status(world), message(world)) == ("updating", waiting)
+
+
+def test_the_update_of_a_global_service_is_complete_only_once_a_node_runs_it(world):
+    lose_nodes(world)
+    world.set_label("n1", "yes")
+    world.run(10)
+    assert (message(world), len(revisions(world))) == ("update completed", 1)
+
+
+def test_a_rollback_restores_a_global_service_that_had_lost_its_nodes(world):
+    lose_nodes(world, condition="none")
     world.write(lambda tx: roll_back_service(tx, tx.services.require("web")))
     world.run(10)
     assert (message(world), revisions(world)) == ("rollback completed", [0, 0, 0])

@@ -622,7 +622,9 @@ class Checker:
                 self._has_room(service, slot) for slot in slots if self._is_pending(service, slot)
             )
             is_updating = state_of(service) in ACTIVE
-            self.require(is_stuck or not is_updating, "an update never ends", service.id)
+            lacks_nodes = service.spec.global_ is not None and not slots
+            may_wait = is_stuck or lacks_nodes
+            self.require(may_wait or not is_updating, "an update never ends", service.id)
             size = service.spec.replicated.replicas if service.spec.replicated else None
             if service.spec.replicated_job is not None and not is_stuck:
                 size = service.spec.replicated_job.total_completions
