@@ -21,6 +21,7 @@ Start reading at ``plugins``.
   moves stopped containers to a new copy.
 - ``standalone``: follows the standalone containers on overlay networks. ``descriptions`` parses
   what Docker says about them, and ``inspections`` asks it in the background.
+  ``compose_networks`` refuses those of a Compose project that would join by mistake.
 - ``refused``: undoes a refused ``docker network connect``, using ``blank_endpoints``.
 - ``subnets``: keeps the engines' own networks and the swarm's out of each other's subnets.
   ``local_networks`` compares the two.

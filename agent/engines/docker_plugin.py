@@ -26,6 +26,7 @@ from agent.engines.subnets import SharedSubnets
 from agent.networks import NetnsOwner, Networks, NetworksGate
 from agent.session.service import Session
 from swarm.errors import SwarmError
+from swarm.model import NodeRole
 
 RETRY: Final = 1.0
 SOCKET_CHECK: Final = 10.0
@@ -109,7 +110,11 @@ class DockerPlugin:
                     network_ids.add(attachment.network_id)
             return network_ids
 
+        def is_worker() -> bool:
+            return session.node is not None and session.node.role is NodeRole.WORKER
+
         self._containers.tasks = session.tasks
+        self._containers.is_worker = is_worker
         async with asyncio.TaskGroup() as group:
             group.create_task(self.networks.run(in_use))
             lans = LanContainers(self._engine, self._docker, self.networks, networks, session)

@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from agent.engines import sandboxes
+from agent.engines.compose_networks import check_network
 from agent.engines.descriptions import Container, read_container
 from agent.engines.docker import Docker
 from agent.engines.driver import check_docker_labels
@@ -31,7 +32,7 @@ from swarm.specs import writable_sources_of
 
 CONNECT_PAUSE: Final = 0.05
 CHECK_SECONDS: Final = 10.0
-"""Timeout for each step of the check for a second writer. dockerd gives its driver 30 seconds."""
+"""Timeout for each step of a joining container's checks. dockerd gives its driver 30 seconds."""
 
 RETRY: Final = 5.0
 """Seconds until a container whose refresh has failed is inspected again."""
@@ -44,6 +45,7 @@ class StandaloneContainers:
 
     Attributes:
         tasks: returns the node's tasks, once it has a session.
+        is_worker: returns whether the node is known to be a worker.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class StandaloneContainers:
         self._docker = docker
         self._gate = gate
         self.tasks: Callable[[], Iterable[Task]] = tuple
+        self.is_worker: Callable[[], bool] = bool
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.inspections = Inspections(group, self._refresh_or_retry)
 
@@ -60,19 +63,23 @@ class StandaloneContainers:
         """Return the container that dockerd is connecting, or None if it is unknown.
 
         Raises:
-            PreconditionError: it would be a second writer of a task's data.
+            PreconditionError: it would be a second writer of a task's data, or its Compose project
+                means a network of its own.
         """
         container = await self._identify(docker_network, endpoint_id, netns)
-        if not self._engine.is_up or not any(
-            writable_sources_of(task.spec) for task in self.tasks()
-        ):
+        if not self._engine.is_up:
             return container
-        if container is None:  # A busy engine must not let a second writer pass.
+        has_writers = any(writable_sources_of(task.spec) for task in self.tasks())
+        if container is None and has_writers:  # A busy engine must not let a second writer pass.
             container = await self._docker.joining(docker_network, endpoint_id, CHECK_SECONDS)
         if container is not None and compose_project(container.labels):
+            get = partial(query, self._docker.api)
             with contextlib.suppress(TimeoutError, UnavailableError, EngineError):
                 async with asyncio.timeout(CHECK_SECONDS):
-                    await check_compose_container(partial(query, self._docker.api), container.id)
+                    if has_writers:
+                        await check_compose_container(get, container.id)
+                    if self.is_worker():
+                        await check_network(get, container, docker_network)
         return container
 
     async def _identify(

@@ -15,6 +15,7 @@ Start reading at ``client`` or ``convert``.
 - ``process`` reads dockerd's command line and configuration file, and ``reloads`` knows which
   settings it loses in a reload.
 - ``defaults`` completes a service spec, and ``jobs`` interprets zero values in job specs.
+- ``compose_yaml`` reads and writes the YAML of stack files and Compose files.
 - ``predefined`` defines the networks ``host`` and ``bridge``.
 - ``address_pools`` finds free subnets in the pools of an engine.
 - ``network_options`` lists the driver options of overlay networks.

@@ -24,3 +24,11 @@ def copy_name(name: str, subnets: int) -> str:
 def original_name(name: str) -> str:
     """Return the name of the network that a copy stands for."""
     return _SUFFIX.sub("", name)
+
+
+def name_is_taken(name: str) -> str:
+    """Return the error for a local network that is to get the name of a copy."""
+    return (
+        f"network with name {name} already exists in the swarm: give yours another name, or, to"
+        " join the swarm's, declare it as 'external: true' in the Compose file"
+    )

@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from swarm.docker import compose_yaml
 from swarm.errors import InvalidArgumentError
 from swarmctl.policy.dry_run import read_stack
-from swarmctl.stack_files import documents
 from swarmctl.stack_files.addresses import with_labels
 from swarmctl.warnings.policy import Specs
 
@@ -34,7 +34,7 @@ class StackFiles:
         self._is_on_disk = all(map(_can_be_read_again, names))
         for index, document in enumerate(with_labels(originals, self._interpolate)):
             if document is not originals[index]:
-                self._contents[index] = documents.dump(document)
+                self._contents[index] = compose_yaml.dump(document)
                 self._is_on_disk = False
 
     def specs(self, stack: str) -> Specs:
@@ -90,7 +90,7 @@ def _read(name: str) -> bytes:
 
 def _load(name: str, content: bytes) -> Any:
     try:
-        return documents.load(content)
+        return compose_yaml.load(content)
     except InvalidArgumentError as error:
         raise InvalidArgumentError(f"{name} is not valid YAML: {error}") from error
 

@@ -78,3 +78,33 @@ def test_a_project_on_external_networks(docker_cluster: DockerLab, tmp_path: Pat
     compose("down", "-t", "1")
     assert lab.docker("w1", "ps", "-aq") == ""
     lab.docker("m1", "network", "rm", "blue", "green")
+
+
+@pytest.mark.parametrize("on_engine", [False, True], ids=["swarm", "engine"])
+def test_a_project_joins_a_network_of_its_name_only_if_it_is_external(
+    docker_cluster: DockerLab, tmp_path: Path, on_engine: bool
+) -> None:
+    lab = docker_cluster
+    project = f"namesake{on_engine:d}"
+    network = f"{project}_default"
+    file = tmp_path / "compose.yml"
+    socket = [f"DOCKER_HOST=unix://{lab.engines['w1'].socket}"] if on_engine else []
+
+    def compose(settings: str, *words: str):
+        service = "{image: busybox, command: sleep 1000, stop_signal: KILL}"
+        file.write_text(f"services: {{db: {service}}}\nnetworks: {{default: {{{settings}}}}}")
+        command = ("env", *socket, "docker-compose", "-p", project, "-f", str(file), *words)
+        return lab.lab.run("w1", *command, timeout=120)
+
+    def running_on(name: str) -> str:
+        return lab.docker("w1", "ps", "-q", "--filter", f"network={name}")
+
+    lab.docker("m1", "network", "create", "-d", "overlay", "--attachable", network)
+    assert "already exists in the swarm: give yours" in compose("", "up", "-d").stderr
+    assert not running_on(network)
+    external = f"name: {network}, external: true"
+    for settings, name in ((external, network), ("name: apart", "apart")):
+        result = compose(settings, "up", "-d")
+        assert running_on(name), result.stderr
+        assert compose(settings, "down").returncode == 0
+    lab.docker("m1", "network", "rm", network)

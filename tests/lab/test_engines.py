@@ -399,9 +399,9 @@ def test_a_restarting_container_outlasts_a_prune(hosts: Engines, blue: str) -> N
 
 
 @pytest.mark.long
-def test_a_worker_describes_and_keeps_a_network_that_it_does_not_use(hosts: Engines, blue: str):
-    described = swarm_docker(hosts, "w1", "network", "inspect", "-f", "{{.Attachable}}", blue[:9])
-    assert described == "true"
+def test_a_worker_hides_and_keeps_a_network_that_it_does_not_use(hosts: Engines, blue: str):
+    inspect = partial(on_swarm_socket, hosts, "w1", "network", "inspect", blue[:9])
+    eventually(inspect, lambda result: "not found" in result.stderr)
     assert "only a manager" in on_swarm_socket(hosts, "w1", "network", "rm", "blue").stderr
     for host in hosts.engines:
         swarm_docker(hosts, host, "network", "create", blue[:2])

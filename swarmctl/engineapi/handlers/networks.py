@@ -15,7 +15,7 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, objects_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2, networks_pb2
 from swarm.docker.convert import Json, fields
-from swarm.docker.network_copies import ENGINE_DRIVER
+from swarm.docker.network_copies import ENGINE_DRIVER, name_is_taken
 from swarm.docker.predefined import PREDEFINED
 from swarm.reports.overlaps import GATEWAY_BRIDGE
 from swarm.settings.policy import STACK_LABEL, is_policy_label
@@ -152,7 +152,7 @@ async def inspect(call: Call) -> Response:
     if found is None or _is_left_to_engine(found, known):
         return await _ask_engine_about(call, found)
     network = found.stored
-    if scope == "local" or (network is None and known.from_managers):
+    if scope == "local" or (network is None and known.from_managers) or known.is_unused(found.id):
         raise not_found("network", call.name)
     if network is None:  # The daemon is away, or has not heard from the managers yet.
         shown = {"Id": found.id, "Scope": "swarm", "Driver": "overlay"}
@@ -292,6 +292,12 @@ async def _check_local_name(call: Call, name: str) -> None:
         return  # The engine's own networks work without the daemon.
     if any(network.spec.annotations.name == name for network in known.networks):
         raise _name_is_taken(name)
+    if any(
+        network.spec.annotations.name == name
+        for network in known.attachable
+        if not is_node_local(network)
+    ):
+        raise RefusedError(409, name_is_taken(name))
     if known.from_managers and name and name.isascii():
         other = await _engine_network(call, name)
         if other and other.get("Name") == name and other["Driver"] == ENGINE_DRIVER:

@@ -33,6 +33,11 @@ class KnownNetworks:
     from_managers: bool = False
     outage: RefusedError | None = None
 
+    def is_unused(self, network_id: str) -> bool:
+        """Return whether this is a worker that has an attachable network, but does not use it."""
+        unused = {each.id for each in self.attachable} - {each.id for each in self.networks}
+        return self.outage is None and network_id in unused
+
 
 async def known_networks(
     call: Call, texts: Collection[str] = (), *, stack: str = "", is_required: bool = False

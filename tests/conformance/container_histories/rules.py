@@ -10,7 +10,6 @@ from typing import Any
 from conformance.container_histories.facts import AUTOMATIC, NO_REPLY, UNKNOWN, Facts, Key
 from conformance.container_histories.model import (
     ENGINE,
-    MANAGER,
     SOCKETS,
     Action,
     Result,
@@ -95,11 +94,6 @@ def _has_lost_all_bearers(case: Difference) -> bool:
     return bool(names) and lost == names
 
 
-def _inspects_unused_network(case: Difference) -> bool:
-    on_manager = case.docker_facts.get(case.key._replace(subject=MANAGER))
-    return not case.docker and case.ours == on_manager and on_manager["Attachable"]
-
-
 def _is_stopped(case: Difference) -> bool:
     return case.docker_facts.get(Key("state", case.key.subject)) in {"created", "exited"}
 
@@ -145,7 +139,6 @@ RULES = (
         {"name", "reverse", "reach", "published"},
         _keeps_what_docker_loses,
     ),
-    Rule("Network names on workers", {"inspected"}, _inspects_unused_network),
     Rule(
         "A container has not yet run on an overlay",
         {"DNSNames", "NetworkID"},
