@@ -6,10 +6,11 @@ import csv
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
+
+import click
 
 from swarm.contract import STACK_LABEL
 from swarmctl.cli.api import Api, path
@@ -62,7 +63,8 @@ def deploy(api: Api, docker: str, arguments: Arguments, environment: Mapping[str
     files = StackFiles(docker, arguments.files, environment)
     services = warn_before_deploying(api.host, files, stack)
     before = _versions(api, stack) if arguments.waits else {}
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # This ends the child.
+    # As an exception, the signal also ends the docker command.
+    signal.signal(signal.SIGTERM, lambda number, _: click.get_current_context().exit(128 + number))
     with files.passed(environment) as (words, options):
         command = [docker, "stack", "deploy", *words, *arguments.options, "--", stack]
         status = subprocess.run(command, check=False, **options).returncode
