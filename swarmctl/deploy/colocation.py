@@ -1,10 +1,11 @@
-"""Pins tied services to one node, or warns if their data or their settings keep them apart."""
+"""Pins tied services to one node, or reports that their data or settings keep them apart."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from swarm.api.docker.swarmkit import types_pb2
+from swarm.contract import STICKY_LABEL
 from swarm.scheduler.constraints import has_platform
 from swarmctl.deploy.model import ClusterState, Stack, StackService
 from swarmctl.deploy.placement import is_available, pin_for_good
@@ -20,10 +21,7 @@ def colocate(stack: Stack, cluster: ClusterState, ties: Sequence[Tie]) -> None:
         names = [service.name for service in tie.services]
         nodes = set(tie.nodes or cluster.nodes).intersection(*(possible[name] for name in names))
         if not nodes:
-            stack.report.warn(
-                f"{tie.reason}, but they may run on different nodes: give them a constraint for"
-                " the same node, and move their data there"
-            )
+            _report_apart(stack, cluster, tie)
             continue
         group = frozenset().union(*(groups[name] for name in names))
         for name in group:
@@ -33,6 +31,22 @@ def colocate(stack: Stack, cluster: ClusterState, ties: Sequence[Tie]) -> None:
     for name, reason in reasons.items():
         node_id = _best_node(cluster, groups[name], possible[name])
         pin_for_good(stack, cluster, stack.services[name], node_id, reason)
+
+
+def _report_apart(stack: Stack, cluster: ClusterState, tie: Tie) -> None:
+    """Refuse to let services begin to share files that each node would have its own copy of."""
+    problem = (
+        f"{tie.reason}, but they may run on different nodes: give them a constraint for the same"
+        " node, and move their data there"
+    )
+    can_start = all(cluster.allowed_nodes(service.spec) for service in tie.services)
+    if can_start and tie.has_new_files(cluster):
+        stack.report.refuse(
+            f"{problem}. If all nodes have the same files, or need not, set {STICKY_LABEL}:"
+            f' "false" in the deploy.labels of {tie.services[-1].key}'
+        )
+    else:
+        stack.report.warn(problem)
 
 
 def _possible_nodes(service: StackService, cluster: ClusterState) -> set[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Final
 
 from google.protobuf.wrappers_pb2 import BoolValue
@@ -64,24 +65,30 @@ def container_spec(project: Project, key: str, report: Report) -> ContainerSpec:
     )
 
 
-def access_labels(service: Json, report: Report) -> dict[str, str]:
+def access_labels(service: Json) -> dict[str, str]:
     """Return the labels that stand for a service's ``devices`` and ``privileged``."""
     labels = {}
     if service.get("privileged"):
         labels[devices.PRIVILEGED] = "true"
-    entries = []
-    for device in service.get("devices", ()):
-        entry = device  # older versions of Compose keep the short syntax
-        if isinstance(device, dict):
-            parts = (device["source"], device.get("target"), device.get("permissions"))
-            entry = ":".join(filter(None, parts))
-        if entry.startswith("/"):
-            entries.append(entry)
-        else:
-            report.warn(f"devices: {entry.partition(':')[0]} is ignored: name a path below /dev")
+    entries = [entry for entry in _device_entries(service) if entry.startswith("/")]
     if entries:
         labels[devices.DEVICES] = devices.format_devices(devices.parse_devices(",".join(entries)))
     return labels
+
+
+def named_devices(service: Json) -> list[str]:
+    """Return the devices that a service names in another way than by a path, as with CDI."""
+    entries = _device_entries(service)
+    return [entry.partition(":")[0] for entry in entries if not entry.startswith("/")]
+
+
+def _device_entries(service: Json) -> Iterator[str]:
+    for device in service.get("devices", ()):
+        if isinstance(device, dict):
+            parts = (device["source"], device.get("target"), device.get("permissions"))
+            yield ":".join(filter(None, parts))
+        else:
+            yield device  # older versions of Compose keep the short syntax
 
 
 def seccomp_file(option: str) -> str:
@@ -144,7 +151,7 @@ def _privileges(project: Project, service: Json, report: Report) -> Privileges |
             case "label", _ if part in _SELINUX_PARTS:
                 setattr(privileges.selinux_context, part, context)
             case "systempaths", "unconfined":
-                report.warn(f"security_opt {option} is ignored: system paths stay masked")
+                pass  # See needed_keys.
             case _:
                 report.refuse(f"security_opt {option} is not supported by services: remove it")
     has_effect = any(split_entry(option)[0] != "systempaths" for option in options)

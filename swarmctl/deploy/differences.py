@@ -10,7 +10,7 @@ from swarm.reports.mesh import HOST_ADDRESSES
 from swarm.settings import interfaces
 from swarmctl.deploy.container import split_entry
 from swarmctl.deploy.files import KINDS
-from swarmctl.deploy.model import Project, Report
+from swarmctl.deploy.model import Project
 from swarmctl.deploy.values import has_placeholder
 from swarmctl.text import listed
 
@@ -68,25 +68,11 @@ def describe_project(project: Project) -> Iterator[str]:
         )
     if any(map(_reserves_memory, services)):
         yield "a memory reservation counts for scheduling, but sets no soft limit"
-    for alias, targets in _links(project).items():
+    for alias, targets in link_targets(project).items():
         yield f"the link {alias} is an alias of {listed(targets)} for every service on its networks"
 
 
-def check_links(project: Project, report: Report) -> None:
-    """Warn of links that need Compose's separate names for each container."""
-    for alias, targets in _links(project).items():
-        owners = targets | ({alias} & project.services.keys())
-        networks: Counter[str] = Counter()
-        for key in owners:
-            networks.update(project.services[key].get("networks", {}).keys())
-        if any(count > 1 for count in networks.values()):
-            report.warn(
-                f"the name {alias} leads to any of {listed(owners)}, because a link applies to the"
-                " whole network: give each its own name"
-            )
-
-
-def _links(project: Project) -> dict[str, set[str]]:
+def link_targets(project: Project) -> dict[str, set[str]]:
     """Return the services to which links give another name, by that name."""
     targets = defaultdict(set)
     for service in project.services.values():

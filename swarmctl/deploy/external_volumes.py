@@ -36,7 +36,7 @@ def _check_nodes(service: StackService, cluster: ClusterState, name: str, report
                 f" there, or add constraints for {cluster.hostnames(holders)}"
             )
     elif nodes and nodes <= docker_nodes(cluster):
-        report.warn(f"Docker Swarm's nodes cannot be asked for the external volume {name}")
+        return  # They cannot be asked, so the file's constraints decide.
     elif unlisted:
         report.refuse(
             f"no node has the external volume {name}, but {cluster.hostnames(unlisted)} cannot be"

@@ -1,13 +1,15 @@
 """Classifies every key of the Compose format: it takes effect, is ignored, or is refused.
 
-A key is refused if ignoring it could weaken security or lose data. In a path, ``*`` stands for a
-name that the user chooses, and the items of a list have the path of the list.
+A key is refused if ignoring it could weaken security, lose data or give wrong results. In a path,
+``*`` stands for a name that the user chooses, and the items of a list have the path of the list.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final
 
+from swarm.docker.convert import Json
 from swarmctl.deploy.model import Report
 
 _UPDATE: Final = "parallelism delay failure_action monitor max_failure_ratio order"
@@ -74,32 +76,29 @@ _SERVICE: Final = "services.*"
 _NO_SETTING: Final = "a swarm has no such setting"
 _STANDALONE: Final = "remove it, or run this service with plain Compose on an attachable network"
 
+MOOT: Final = frozenset(
+    {
+        "models",
+        "services.*.attach",
+        "services.*.develop",
+        "services.*.ports.app_protocol",
+        "services.*.volumes.consistency",
+    }
+)
+"""The keys that by themselves have no effect on ``docker compose up -d`` either."""
+
 IGNORED: Final = {
-    "models": "run the model as a service",
-    **_reasons(_SERVICE, "models", "run the model as a service"),
-    **_reasons(_SERVICE, "attach develop", "it applies only to Compose's own commands"),
     **_reasons(_SERVICE, "annotations", "use labels"),
     **_reasons(_SERVICE, "external_links", "use an external network and its names"),
     **_reasons(_SERVICE, "pull_refresh_after", "use --pull"),
-    **_reasons(_SERVICE, "use_api_socket", "mount /var/run/docker.sock"),
-    **_reasons(_SERVICE, "device_cgroup_rules", "list the devices under devices"),
-    **_reasons(_SERVICE, "cgroup ipc pid uts", "each task has its own namespaces"),
     **_reasons(
         _SERVICE,
         "cpu_count cpu_percent cpu_shares cpu_rt_period cpu_rt_runtime cpuset",
         "use cpus or deploy.resources",
     ),
     **_reasons(
-        _SERVICE,
-        "gpus deploy.resources.reservations.devices",
-        "reserve GPUs with deploy.resources.reservations.generic_resources",
+        _SERVICE, "blkio_config domainname mac_address oom_kill_disable storage_opt", _NO_SETTING
     ),
-    **_reasons(
-        _SERVICE,
-        "blkio_config domainname mac_address oom_kill_disable storage_opt ports.app_protocol",
-        _NO_SETTING,
-    ),
-    **_reasons(_SERVICE, "volumes.consistency", "it has no effect on Linux"),
     **_reasons(_SERVICE, "volumes.bind.selinux", "with SELinux, label the path with chcon"),
     **_reasons(
         "services.*.networks.*",
@@ -111,6 +110,20 @@ IGNORED: Final = {
     **_reasons("networks.*", "ipam.config.aux_addresses", "keep addresses free with ip_range"),
 }
 """The keys that get a warning, with the reason or an alternative."""
+
+NEEDED: Final = {
+    **_reasons(_SERVICE, "cgroup pid uts", _STANDALONE),
+    **_reasons(_SERVICE, "ipc", "remove it; for more shared memory, set shm_size"),
+    **_reasons(_SERVICE, "models", "run the model as a service instead"),
+    **_reasons(_SERVICE, "use_api_socket", "mount /var/run/docker.sock instead"),
+    **_reasons(_SERVICE, "device_cgroup_rules", "list the devices under devices instead"),
+    **_reasons(
+        _SERVICE,
+        "gpus deploy.resources.reservations.devices",
+        "reserve GPUs with deploy.resources.reservations.generic_resources instead",
+    ),
+}
+"""The keys that :mod:`~swarmctl.deploy.needed_keys` judges, with an alternative."""
 
 REFUSED: Final = {
     **_reasons(
@@ -127,12 +140,26 @@ REFUSED: Final = {
 """The keys that stop a deployment, with an alternative."""
 
 _DEFAULTS: Final = {
-    "services.*.runtime": "runc",
-    "services.*.isolation": "default",
-    "services.*.ipc": "private",
-    "networks.*.enable_ipv4": True,
+    "services.*.runtime": ("runc",),
+    "services.*.isolation": ("default",),
+    "services.*.cgroup": ("private",),
+    "services.*.ipc": ("private", "shareable"),
+    "networks.*.enable_ipv4": (True,),
 }
 """Values of unsupported keys that describe what happens anyway."""
+
+_QUIET: Final = MOOT.union(NEEDED)
+
+
+def needed_keys(service: Json) -> Iterator[tuple[str, str]]:
+    """Yield the keys of ``NEEDED`` that a service sets, each with its alternative."""
+    for path, advice in NEEDED.items():
+        name = path.removeprefix(f"{_SERVICE}.")
+        value: Any = service
+        for step in name.split("."):
+            value = (value or {}).get(step)
+        if value and value not in _DEFAULTS.get(path, ()):
+            yield name, advice
 
 
 def check_keys(value: Any, report: Report, pattern: str = "", location: str = "") -> None:
@@ -151,7 +178,7 @@ def check_keys(value: Any, report: Report, pattern: str = "", location: str = ""
             continue  # This is ":z" on a named volume, which engines label anyway.
         if step in supported:
             check_keys(child, report, path, shown)
-        elif key.startswith("x-") or child == _DEFAULTS.get(path):
+        elif key.startswith("x-") or child in (None, *_DEFAULTS.get(path, ())) or path in _QUIET:
             continue
         elif path in IGNORED:
             report.warn(f"{shown} is ignored: {IGNORED[path]}")

@@ -8,7 +8,7 @@ from swarm.api.docker.swarmkit.specs_pb2 import RestartPolicy, ServiceSpec, Upda
 from swarm.docker.convert import Json
 from swarm.docker.jobs import take_literally
 from swarm.errors import InvalidArgumentError
-from swarmctl.deploy.model import Project, Report
+from swarmctl.deploy.model import Project
 from swarmctl.deploy.values import choice, duration, nonzero_duration
 
 JOB_RETRIES: Final = 3
@@ -52,7 +52,7 @@ def has_restart_policy(service: Json) -> bool:
     return "restart" in service or service.get("deploy", {}).get("restart_policy") is not None
 
 
-def restart_policy(service: Json, report: Report, *, is_job: bool) -> RestartPolicy:
+def restart_policy(service: Json, *, is_job: bool) -> RestartPolicy:
     """Return the restart policy. By default, only a service is restarted after a failure."""
     policy = service.get("deploy", {}).get("restart_policy")
     if policy is None:
@@ -65,8 +65,6 @@ def restart_policy(service: Json, report: Report, *, is_job: bool) -> RestartPol
     if is_job and condition != "none":
         condition = "on-failure"
         attempts = attempts or JOB_RETRIES
-    elif not is_job and condition == "none":
-        report.warn("its restart policy also keeps it from being replaced when its node fails")
     return RestartPolicy(
         condition=choice(RestartPolicy, "condition", condition, "the restart policy"),
         max_attempts=attempts,

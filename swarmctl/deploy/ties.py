@@ -27,11 +27,22 @@ class Tie(NamedTuple):
         services: the services.
         reason: a clause for the plan that says why.
         nodes: the IDs of the suitable nodes. If empty, any node is suitable.
+        files: the volumes and host paths that they share.
     """
 
     services: tuple[StackService, ...]
     reason: str
     nodes: frozenset[str] = frozenset()
+    files: frozenset[str] = frozenset()
+
+    def has_new_files(self, cluster: ClusterState) -> bool:
+        """Return whether one of the services does not mount the shared files yet."""
+        for service in self.services:
+            deployed = cluster.services.get(service.name)
+            spec = deployed.spec if deployed else ServiceSpec()
+            if not self.files <= {*host_paths(spec), *_tmpfs_volumes(spec)}:
+                return True
+        return False
 
 
 def find_ties(project: Project, stack: Stack, cluster: ClusterState) -> list[Tie]:
@@ -62,13 +73,15 @@ def _shared_files(services: list[StackService]) -> Iterator[Tie]:
     for service in services:
         volumes = _tmpfs_volumes(service.spec)
         if volumes and service.spec.replicated.replicas > 1:
-            yield Tie((service,), f"the replicas of {service.key} share {min(volumes)}")
+            reason = f"the replicas of {service.key} share {min(volumes)}"
+            yield Tie((service,), reason, files=frozenset(volumes))
     for first, second in combinations(services, 2):
         shared = _tmpfs_volumes(first.spec) & _tmpfs_volumes(second.spec)
         if not (is_for_several_hosts(first.spec) and is_for_several_hosts(second.spec)):
             shared |= _shared_paths(first.spec, second.spec)
         if shared:
-            yield Tie((first, second), f"{first.key} and {second.key} share {min(shared)}")
+            reason = f"{first.key} and {second.key} share {min(shared)}"
+            yield Tie((first, second), reason, files=frozenset(shared))
 
 
 def _tmpfs_volumes(spec: ServiceSpec) -> set[str]:

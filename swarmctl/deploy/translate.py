@@ -18,7 +18,7 @@ from swarmctl.deploy import lifecycle
 from swarmctl.deploy.colocation import colocate
 from swarmctl.deploy.conflicts import check_conflicts
 from swarmctl.deploy.container import access_labels, container_spec
-from swarmctl.deploy.differences import check_links, describe_project, describe_service
+from swarmctl.deploy.differences import describe_project, describe_service
 from swarmctl.deploy.existing_volumes import keep_volume_settings
 from swarmctl.deploy.files import add_files, describe_files, file_specs
 from swarmctl.deploy.health import describe_health, set_fallback, set_health_mode
@@ -35,6 +35,7 @@ from swarmctl.deploy.model import (
     StackService,
 )
 from swarmctl.deploy.mounts import mounts
+from swarmctl.deploy.needed_keys import check_needed_keys
 from swarmctl.deploy.networks import (
     address_labels,
     attachments,
@@ -83,6 +84,7 @@ def translate(project: Project, cluster: ClusterState, *, prune: bool = False) -
             service_report.refuse(f"a number is negative or too large ({error})")
             continue
         set_fallback(spec, cluster)
+        check_needed_keys(project, key, spec, cluster, service_report)
         name = spec.annotations.name
         if name in stack.services:
             service_report.refuse(f"another service is also called {name}: rename one")
@@ -91,7 +93,6 @@ def translate(project: Project, cluster: ClusterState, *, prune: bool = False) -
         notes = _notes(project, key)
         stack.services[name] = StackService(key, spec, dependencies, notes, resumes=resumes)
     stack.notes.extend(describe_project(project))
-    check_links(project, report)
     keep_volume_settings(stack, cluster)
     report_engine_clients(project, stack, cluster)
     ties = find_ties(project, stack, cluster)
@@ -144,7 +145,7 @@ def _service_spec(
         name_labels(project, key) | project.labels_of(deploy) | {IMAGE_LABEL: project.image_of(key)}
     )
     labels[PINNED_NODE] = ""
-    derived = port_labels | address_labels(service, report) | access_labels(service, report)
+    derived = port_labels | address_labels(service, report) | access_labels(service)
     for label, value in derived.items():
         if labels.setdefault(label, value) != value:
             report.refuse(f"the label {label} contradicts the service's other keys: remove it")
@@ -172,7 +173,7 @@ def _service_spec(
     task = TaskSpec(
         container=container,
         resources=resources(service, report),
-        restart=lifecycle.restart_policy(service, report, is_job=is_job(spec)),
+        restart=lifecycle.restart_policy(service, is_job=is_job(spec)),
         networks=attachments(project, key, report),
         log_driver=log_driver if log_driver.ListFields() else None,
         placement=_placement(service),

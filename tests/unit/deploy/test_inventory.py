@@ -276,7 +276,7 @@ def test_an_external_volume_is_not_presumed_to_exist(cluster, deployed):
     running = answering(deployed(deploy(cluster, db={})), cluster)
     for state in (silent(running, "m2"), of_docker(cluster, "m2")):
         assert "m2 cannot be asked" in refusal(deploy(state, db=EXTERNAL | WORKERS))
-    only(deploy(of_docker(cluster, "m2"), db=EXTERNAL | on("==m2")), "cannot be asked")
+    only(deploy(of_docker(cluster, "m2"), db=EXTERNAL | on("==m2")))
     assert "no node has" in refusal(deploy(cluster, db=EXTERNAL | on("==m4")))
     in_use = answering(deployed(deploy(cluster, db=EXTERNAL), "m2"), cluster)
     assert "no node has" in refusal(deploy(in_use, db=EXTERNAL))

@@ -12,7 +12,7 @@ from swarm.errors import HostError
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.selection import Selection
 from swarmctl.deploy.files import MAX_BYTES
-from swarmctl.deploy.keys import IGNORED, REFUSED, SUPPORTED, check_keys
+from swarmctl.deploy.keys import IGNORED, MOOT, NEEDED, REFUSED, SUPPORTED, check_keys
 from swarmctl.deploy.model import Report
 
 MANUAL = Path(__file__).parents[3] / "docs/reference/compose.md"
@@ -45,7 +45,7 @@ def schema_paths(schema, node, parent=""):
 
 @pytest.mark.long
 def test_every_key_of_the_schema_is_classified_once():
-    classified = [*IGNORED, *REFUSED]
+    classified = [*IGNORED, *MOOT, *NEEDED, *REFUSED]
     for parent, keys in SUPPORTED.items():
         classified += [f"{parent}.{key}".lstrip(".") for key in keys.split()]
     schema = embedded_schema()
@@ -57,7 +57,8 @@ def test_every_key_of_the_schema_is_classified_once():
     [
         ("Keys that take effect", SUPPORTED["services.*"].split()),
         ("Keys that get a warning", IGNORED),
-        ("Keys that are an error", REFUSED),
+        ("Keys that take effect", MOOT),
+        ("Keys that are an error", [*NEEDED, *REFUSED]),
     ],
 )
 def test_the_manual_lists_the_keys(heading, paths):

@@ -93,11 +93,6 @@ def test_a_tie_moves_no_data_and_leaves_other_services_free(cluster):
     assert "docker.sock lists only the containers on its own node" in stack.report.warnings[0]
 
 
-def test_a_host_path_on_two_nodes_is_reported(cluster):
-    stack = deploy(cluster, a=mounting("/run/app"), b=mounting("/run/app") | ON_M2)
-    assert "a and b share /run/app, but" in shown(stack, cluster)
-
-
 def test_a_site_joins_the_proxy_of_another_project(cluster, deployed):
     running = deployed(deploy(cluster, "edge", proxy=PROXY | ON_M2), "m2")
     assert nodes(deploy(running, site=SITE), cluster) == {"site": "m2"}
@@ -212,19 +207,6 @@ def test_a_setting_with_another_effect_is_named(cluster, deployed, settings, har
     assert sentence in shown(stack, cluster)
     assert sentence not in shown(stack, deployed(stack))
     assert sentence not in shown(deploy(cluster, web=harmless, db={}), cluster)
-
-
-@pytest.mark.parametrize(("network", "warns"), [("front", True), ("back", False)])
-def test_links_that_give_two_services_one_name_get_a_warning(cluster, network, warns):
-    stack = deploy(
-        cluster,
-        networks={"front": {"name": "front"}, "back": {"name": "back"}},
-        live={"networks": {"front": None}},
-        web={"networks": {"front": None}, "links": ["live:db"]},
-        scratch={"networks": {network: None}},
-        tests={"networks": {network: None}, "links": ["scratch:db"]},
-    )
-    assert ("the name db leads to any of live" in shown(stack, cluster)) is warns
 
 
 def test_a_service_with_net_admin_learns_of_its_interfaces(cluster):
