@@ -68,6 +68,8 @@ class Feature(StrEnum):
     """Support for passing a task's anonymous volumes to the next task of its slot."""
     KEPT_FILES = "kept-files"
     """Support for starting a task with the files of an earlier task's container."""
+    PRIVATE_FILES = "private-files"
+    """Support for private entries in archives, and for giving files to a container's user."""
 
 
 SUPPORTED: Final = ",".join(sorted(set(Feature) - {Feature.STOP_LEASE}))

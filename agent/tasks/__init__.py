@@ -31,7 +31,7 @@ Start with ``lifecycle``. Its steps are in ``starting``, ``resuming``, ``serving
 - ``anonymous_volumes``: passes a replica's anonymous volumes on from its ``predecessors``.
 - ``wiring``, ``podman_wiring``: connect the container to its networks.
 - ``kept_files``: passes a container's files on after a stop or in a restart.
-- ``secrets``: writes secrets and configs to files.
+- ``secrets``: writes secrets and configs to files. ``file_owners`` finds who must read them.
 - ``spec``, ``endpoints``, ``names``: a task's command, ports, load balancing options and names.
 - ``logs``, ``engine_logs``: provide the output for ``service logs``.
 - ``exec``, ``engine_exec``, ``exec_output``: run the commands of ``service exec``.

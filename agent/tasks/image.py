@@ -38,6 +38,7 @@ from agent.tasks.engine_container import NOT_FOUND, RETRY_SECONDS, EngineContain
 from agent.tasks.engine_exec import execute
 from agent.tasks.engine_logs import read_lines
 from agent.tasks.fetch_progress import FetchProgress
+from agent.tasks.file_owners import find_reader
 from agent.tasks.host import ImageHost
 from agent.tasks.kept_files import KeptFiles, remove_image
 from agent.tasks.names import container_name
@@ -45,7 +46,7 @@ from agent.tasks.other_writers import OtherWriters
 from agent.tasks.own_names import own_hosts
 from agent.tasks.podman_wiring import PodmanWiring
 from agent.tasks.restart import RestartWatch
-from agent.tasks.secrets import TaskFiles
+from agent.tasks.secrets import TaskFiles, has_files_for_user
 from agent.tasks.silence import Holdup, Outage
 from agent.tasks.silence_watch import SilenceWatch
 from agent.tasks.spec import workload_id
@@ -326,10 +327,18 @@ class ImageContainer(EngineContainer):
     async def _start(self) -> None:
         # An earlier agent, with other settings, may have created the container.
         await check_offered(self._host.settings, self._task)
+        if has_files_for_user(self._spec):
+            await self._hand_over_files()
         await self._writers.check()
         with self._preparing_networks():
             async with self._wiring.starting(self._id, self._spec):
                 await self._call("POST", "start", timeout=NO_TIMEOUT)
+
+    async def _hand_over_files(self) -> None:
+        engine = await self._engine.require()
+        if reader := await find_reader(engine, self._id, self._spec):
+            users, groups = await engine.id_maps()
+            await asyncio.to_thread(self._secrets.hand_over, self._spec, reader, users, groups)
 
     def _preparing_networks(self) -> contextlib.AbstractContextManager[None]:
         wanted = (assigned.network for assigned in overlays(self._task))

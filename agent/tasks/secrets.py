@@ -9,6 +9,7 @@ their containers' mounts refer to them.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import stat
@@ -18,9 +19,10 @@ from pathlib import Path
 from typing import Final
 
 from agent.engines.userns import IdMap
+from agent.tasks.file_owners import Reader
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.file_archive import Kind, is_archive, unpack
-from swarm.docker.file_targets import file_path
+from swarm.docker.file_targets import FOR_USER, file_path
 from swarm.docker.template import TemplateError
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError, UnimplementedError
 from swarm.linux import libc
@@ -74,10 +76,7 @@ class TaskFiles:
             if data is None:
                 raise PreconditionError(f"{kind} {name} is not available on this node")
             path = self._directory / str(number)
-            owner = (
-                users.on_host(_parse_owner(target.uid)),
-                groups.on_host(_parse_owner(target.gid)),
-            )
+            owner = _on_host(users, target.uid, target), _on_host(groups, target.gid, target)
             shutil.rmtree(path, ignore_errors=True)
             path.unlink(missing_ok=True)
             if kind == "secret" and is_archive(target):
@@ -86,6 +85,23 @@ class TaskFiles:
                 _write_file(path, data, owner, target.mode & 0o777)
             host_paths[file_path(kind, target.name)] = path
         return host_paths
+
+    def hand_over(
+        self, spec: specs_pb2.ContainerSpec, reader: Reader, users: IdMap, groups: IdMap
+    ) -> None:
+        """Make ``reader`` the owner of those written files that are meant for it, if need be."""
+        uid = users.on_host(reader.uid)
+        gids = set(map(groups.on_host, reader.gids))
+        try:
+            for number, (*_, target) in enumerate(_references(spec)):
+                root = self._directory / str(number)
+                for path in _tree(root) if target.mode & FOR_USER else ():
+                    status = path.lstat()
+                    needed = stat.S_IRGRP if status.st_gid in gids else stat.S_IROTH
+                    if not status.st_mode & needed:
+                        os.chown(path, uid, -1, follow_symlinks=False)
+        except OSError as error:
+            raise HostError(f"cannot give a secret to its user: {error.strerror}") from error
 
     def remove(self) -> None:
         _remove(self._run_dir, lambda key: key == self._directory.name)
@@ -110,6 +126,11 @@ class TaskFiles:
             )
 
 
+def has_files_for_user(spec: specs_pb2.ContainerSpec) -> bool:
+    """Return whether :meth:`TaskFiles.hand_over` has anything to do."""
+    return any(target.mode & FOR_USER for *_, target in _references(spec))
+
+
 def remove_others(run_dir: Path, keys: Collection[str]) -> None:
     """Remove the secret and config files of all tasks except those in ``keys``.
 
@@ -131,6 +152,23 @@ def _remove(run_dir: Path, is_unused: Callable[[str], bool]) -> None:
                     shutil.rmtree(directory, ignore_errors=True)
 
 
+def _tree(root: Path) -> Iterator[Path]:
+    """Yield a path and all below it, without following links."""
+    yield root
+    for parent, directories, files in os.walk(root):
+        yield from (Path(parent, name) for name in (*directories, *files))
+
+
+def _on_host(ids: IdMap, owner: str, target: specs_pb2.FileTarget) -> int:
+    """Map a file's user or group to the host's."""
+    inside = _parse_owner(owner)
+    if target.mode & FOR_USER:  # The owner is that of its source, which containers may lack.
+        with contextlib.suppress(InvalidArgumentError):
+            return ids.on_host(inside)
+        inside = 0
+    return ids.on_host(inside)
+
+
 def _write_file(path: Path, data: bytes, owner: tuple[int, int], mode: int) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "wb") as file:
@@ -148,9 +186,9 @@ def _unpack(name: str, archive: bytes, root: Path, owner: tuple[int, int]) -> No
                 path.symlink_to(os.fsdecode(entry.data))
             elif entry.kind is Kind.DIRECTORY:
                 path.mkdir()
-                path.chmod(0o755)
+                path.chmod(entry.mode)
             else:
-                _write_file(path, entry.data, owner, 0o755 if entry.kind is Kind.PROGRAM else 0o644)
+                _write_file(path, entry.data, owner, entry.mode)
             os.chown(path, *owner, follow_symlinks=False)
     except InvalidArgumentError as error:
         raise InvalidArgumentError(f"secret {name}: {error}") from error

@@ -1,8 +1,8 @@
 """The archive in which a file or directory travels to a task, as the content of a secret.
 
 A reference to a secret with the mode :data:`ARCHIVE_MODE` asks the node to mount what the archive
-holds. The format has no times, owners or permissions besides an execute bit, so equal files always
-give an equal archive.
+holds. The format has no times or owners, and of the permissions only who may read an entry and
+whether it is a program, so equal files always give an equal archive.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from swarm.api.docker.swarmkit.specs_pb2 import FileTarget
+from swarm.docker.file_targets import FOR_USER
 from swarm.errors import InvalidArgumentError
 
 ARCHIVE_MODE: Final = 1 << 31 | 0o555
@@ -27,7 +28,7 @@ MAX_UNPACKED: Final = 10 * 1024 * 1024
 
 _MAGIC: Final = b"overswarm files 1\n"
 _HEADER: Final = struct.Struct("!BHI")
-"""An entry's kind, and the lengths of its name and data."""
+"""An entry's readers and kind in four bits each, and the lengths of its name and data."""
 
 
 class Kind(IntEnum):
@@ -39,6 +40,17 @@ class Kind(IntEnum):
     LINK = 4
 
 
+class Readers(IntEnum):
+    """Who may read an entry besides its owner."""
+
+    ALL = 0
+    GROUP = 1
+    NONE = 2
+
+
+_PERMISSIONS: Final = {Readers.ALL: 0o755, Readers.GROUP: 0o750, Readers.NONE: 0o700}
+
+
 class Entry(NamedTuple):
     """A file with its content, a link with its target, or a directory.
 
@@ -48,10 +60,16 @@ class Entry(NamedTuple):
     name: str
     kind: Kind
     data: bytes = b""
+    readers: Readers = Readers.ALL
+
+    @property
+    def mode(self) -> int:
+        """The permissions of the unpacked file or directory."""
+        return _PERMISSIONS[self.readers] & (0o666 if self.kind is Kind.FILE else 0o777)
 
 
 def is_archive(target: FileTarget) -> bool:
-    return target.mode == ARCHIVE_MODE
+    return target.mode & ~FOR_USER == ARCHIVE_MODE
 
 
 def serialize(entries: Iterable[Entry]) -> bytes:
@@ -59,7 +77,8 @@ def serialize(entries: Iterable[Entry]) -> bytes:
     parts = [_MAGIC]
     for entry in entries:
         name = os.fsencode(entry.name)
-        parts += [_HEADER.pack(entry.kind, len(name), len(entry.data)), name, entry.data]
+        first = entry.readers << 4 | entry.kind
+        parts += [_HEADER.pack(first, len(name), len(entry.data)), name, entry.data]
     return b"".join(parts)
 
 
@@ -89,13 +108,14 @@ def _parse(archive: bytes) -> list[Entry]:
     entries: dict[str, Entry] = {}
     offset = len(_MAGIC)
     while offset < len(data) or not entries:
-        kind, name_length, data_length = _HEADER.unpack_from(data, offset)
+        first, name_length, data_length = _HEADER.unpack_from(data, offset)
         start = offset + _HEADER.size
         middle = start + name_length
         offset = middle + data_length
         if offset > len(data) or len(entries) == MAX_ENTRIES:
             raise ValueError("it is too large or incomplete")
-        entry = Entry(os.fsdecode(data[start:middle]), Kind(kind), data[middle:offset])
+        name = os.fsdecode(data[start:middle])
+        entry = Entry(name, Kind(first & 0xF), data[middle:offset], Readers(first >> 4))
         if not _fits(entry, entries):
             raise ValueError(f"the entry {entry.name!r:.80} is not allowed")
         entries[entry.name] = entry

@@ -7,6 +7,12 @@ from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2
 
+FOR_USER: Final = 1 << 16
+"""A bit in a file's mode: the container's user becomes its owner, unless it can read it anyway.
+
+Go's ``FileMode`` gives this bit no meaning, so Docker's nodes ignore it.
+"""
+
 _DIRECTORIES: Final = {"secret": "/run/secrets", "config": "/"}
 """The directory for each kind of file whose target is a relative path."""
 

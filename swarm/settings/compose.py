@@ -33,6 +33,9 @@ It is empty if all constraints are the user's own.
 DIRECTORY: Final = "overswarm.directory"
 """Label of a service or config that holds the directory of its project on the server."""
 
+PRIVATE_FILES: Final = "overswarm.private-files"
+"""Service label: whether ``swarm deploy`` keeps the service's files as private as their sources."""
+
 _HOST_NAME: Final = re.compile(r"\w[\w.-]{0,252}", re.ASCII)
 
 

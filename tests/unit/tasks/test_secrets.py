@@ -14,6 +14,7 @@ from support.harness.requirements import require_privileges
 from agent.engines.userns import IdMap, id_maps
 from agent.session.assignments import Assignments
 from agent.session.events import AssignmentsUpdate
+from agent.tasks.file_owners import Reader, reader_of
 from agent.tasks.secrets import TaskFiles, remove_others
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.file_archive import (
@@ -22,9 +23,11 @@ from swarm.docker.file_archive import (
     MAX_UNPACKED,
     Entry,
     Kind,
+    Readers,
     pack,
     unpack,
 )
+from swarm.docker.file_targets import FOR_USER
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.linux import libc
 from swarm.linux.mounts import is_on_tmpfs
@@ -186,6 +189,46 @@ def test_an_archive_is_unpacked(run_dir: Path) -> None:
     assert modes == ["drwxr-xr-x", "drwxr-xr-x", "-rwxr-xr-x", "-rw-r--r--", "lrwxrwxrwx"]
     assert (root / "link").read_bytes() == b"#!"
     assert unpacked(run_dir, pack([Entry("", Kind.FILE, b"one")])).read_bytes() == b"one"
+
+
+def test_private_files_go_to_a_user_who_could_not_read_them(run_dir: Path) -> None:
+    entries = [ROOT, *(Entry(it.name, Kind.FILE, readers=it) for it in Readers)]
+    spec = container()
+    for name, mode in (("conf", ARCHIVE_MODE), ("s", 0o600)):
+        file = specs_pb2.FileTarget(name=f"/{name}", uid="70000", gid="50", mode=mode | FOR_USER)
+        spec.secrets.add(secret_id=name, file=file)
+    files = TaskFiles(run_dir, "t1", lambda *key: DATA.get(key, pack(entries)))
+    remapped = IdMap(((100000, 65536),))
+    found = files.write(spec, remapped, remapped)
+    files.hand_over(spec, Reader(33, frozenset({50})), remapped, remapped)
+    paths = [*sorted(found["/conf"].iterdir()), found["/s"], found["/run/secrets/pass"]]
+    assert [(path.stat().st_uid - 100000, path.stat().st_mode & 0o777) for path in paths] == [
+        (0, 0o644),
+        (0, 0o640),
+        (33, 0o600),
+        (33, 0o600),
+        (0, 0o400),
+    ]
+    files.hand_over(spec, Reader(33, frozenset()), remapped, remapped)
+    assert (found["/conf"] / "GROUP").stat().st_uid == 100033
+
+
+@pytest.mark.parametrize(
+    ("user", "expected"),
+    [
+        ("", (0, {0, 7})),
+        ("postgres", (999, {998, 101, 7})),
+        ("999", (999, {998, 101, 7})),
+        ("postgres:ssl-cert", (999, {101, 7})),
+        ("1000", (1000, {0, 7})),
+        ("1000:50", (1000, {50, 7})),
+        ("nobody", None),
+    ],
+)
+def test_the_image_defines_its_users(user: str, expected: tuple[int, set[int]] | None) -> None:
+    passwd = "# users\nroot:x:0:0::/root:/bin/sh\npostgres:x:999:998::/:/bin/sh\n"
+    group = "lp:x:7:\nssl-cert:x:101:www,postgres\n"
+    assert reader_of(user, ["lp"], passwd, group) == expected
 
 
 @pytest.mark.parametrize(
