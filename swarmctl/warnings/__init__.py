@@ -9,6 +9,5 @@ requests: callers pass in what they know about the cluster.
 - ``policy`` finds rules that protect less, or allow less, than they seem to. ``policy_clients``
   explains why a selector matches nothing.
 - ``raft_settings`` lists the settings of a swarm that managers do not use.
-- ``shared_names`` finds names that can lead to a service of another stack.
 - ``traefik`` finds services that Traefik may fail to reach.
 """

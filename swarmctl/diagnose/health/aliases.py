@@ -4,53 +4,69 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Final
 
-from swarm.api import codec
+from swarm.contract import STACK_LABEL
 from swarm.model import Service
 from swarm.specs import settings_of
 from swarmctl.diagnose.check import Check, note, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.text import listed
-from swarmctl.warnings.shared_names import SharedNames, WrongAnswer
 
 FAULT: Final = "shared-alias"
+
+
+class _SharedNames:
+    """The DNS names of services on their networks.
+
+    Attributes:
+        stacks: the stack of each service, or an empty string.
+        networks: the names of each service's networks.
+        owners: the services that have a name, by network and name.
+    """
+
+    def __init__(self, facts: ClusterFacts) -> None:
+        self.stacks: dict[str, str] = {}
+        self.networks: dict[str, set[str]] = defaultdict(set)
+        self.owners: dict[tuple[str, str], list[str]] = defaultdict(list)
+        network_names = {network.id: network.spec.annotations.name for network in facts.networks}
+        for service in facts.services.values():
+            spec = service.spec
+            owner = spec.annotations.name
+            self.stacks[owner] = spec.annotations.labels.get(STACK_LABEL, "")
+            for attachment in spec.task.networks or spec.networks:
+                if network := network_names.get(attachment.target):
+                    self.networks[owner].add(network)
+                    for name in {alias.lower() for alias in (owner, *attachment.aliases)}:
+                        self.owners[network, name].append(owner)
 
 
 def judge_aliases(facts: ClusterFacts, service: str = "") -> Iterator[Check]:
     """Yield at most two checks for each network, about all services or the one with this name.
 
-    It is a warning if a stack's own clients can be misled, or if an alias is the full name of an
-    unrelated service. Other names that stacks share get advice.
+    It is a warning if an alias is the full name of an unrelated service. Other names that stacks
+    share get advice, because only clients outside those stacks can be misled.
     """
-    networks = {network.id: codec.encode(network.spec) for network in facts.networks}
-    shared = SharedNames((codec.encode(it.spec) for it in facts.services.values()), networks)
+    shared = _SharedNames(facts)
     serving = {name for name, it in facts.services_by_name.items() if _holds_names(it)}
-    misleading = defaultdict(list)
-    for wrong in sorted(shared.wrong_answers()):
-        if wrong.other in serving and service in {"", wrong.client, wrong.meant, wrong.other}:
-            misleading[wrong.network].append(wrong)
     ambiguous: dict[str, dict[str, list[str]]] = defaultdict(dict)
     taken: dict[str, dict[str, list[str]]] = defaultdict(dict)
-    explained = {(it.network, it.name) for answers in misleading.values() for it in answers}
     subject = facts.services_by_name.get(service)
     words = _words_of(subject) if subject else set()
     for (network, name), owners in sorted(shared.owners.items()):
         active = [owner for owner in owners if owner in serving]
-        is_client = name in words and network in shared.names[service]
-        if (network, name) in explained or (service and service not in owners and not is_client):
+        is_client = name in words and network in shared.networks[service]
+        if service and service not in owners and not is_client:
             continue
         holder = next((owner for owner in active if owner.lower() == name), "")
         if holder and (rivals := [it for it in active if not _are_related(shared, holder, it)]):
             taken[network][holder] = rivals
         elif len({shared.stacks[owner] for owner in active}) > 1:
             ambiguous[network][name] = active
-    yield from map(_judge_misleading, misleading.values())
     yield from (_judge_taken(network, rivals) for network, rivals in taken.items())
     for network, names in ambiguous.items():
-        if network not in misleading:
-            yield _judge_ambiguous(network, names, service)
+        yield _judge_ambiguous(network, names, service)
 
 
 def _holds_names(service: Service) -> bool:
@@ -65,7 +81,7 @@ def _words_of(service: Service) -> set[str]:
     return set(re.findall(r"[\w-]+", settings_of(service.spec.task).lower()))
 
 
-def _are_related(shared: SharedNames, service: str, other: str) -> bool:
+def _are_related(shared: _SharedNames, service: str, other: str) -> bool:
     """Return whether another service is in a service's stack, or a variant such as web-canary."""
     stack = shared.stacks[service]
     is_variant = other == service or other.startswith(f"{service}-")
@@ -83,24 +99,6 @@ def _judge_taken(network: str, rivals: dict[str, list[str]]) -> Check:
     fix = (
         f"remove that alias, or rename {name}. If they are meant to share their clients, give them"
         " a common alias that is no service's name"
-    )
-    return warning("aliases", text, fix, FAULT)
-
-
-def _judge_misleading(answers: Collection[WrongAnswer]) -> Check:
-    first = next(iter(answers))
-    lookup = first.client, first.name
-    others = {wrong.other for wrong in answers if (wrong.client, wrong.name) == lookup}
-    text = (
-        f"if {first.client} connects to {first.name}, it can reach {listed(others)} on network"
-        f" {first.network} instead of {first.meant}"
-    )
-    if rest := [wrong for wrong in answers if (wrong.client, wrong.name) != lookup]:
-        clients = listed({wrong.client for wrong in rest})
-        text += f"; likewise {clients} with {listed({wrong.name for wrong in rest})}"
-    fix = (
-        f"connect to full names, such as {first.meant}. To end this warning, give the services"
-        f" different names in their stack files, or take them off {first.network}"
     )
     return warning("aliases", text, fix, FAULT)
 

@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from manager.cluster.annotations import check_name
-from swarm.api.docker.swarmkit.objects_pb2 import Network
 from swarm.reports.facts import InventoryFacts, VolumeFacts
 from swarmctl.deploy.model import Project
 from swarmctl.deploy.plan import describe, plan
@@ -146,26 +145,6 @@ def test_the_plan_describes_addresses_once(cluster):
     attached = {"networks": {"net": None}}
     text = shown(deploy(cluster, networks=networks, a=attached, b=attached), cluster)
     assert text.count("virtual address") == text.count("its gateway is not the host") == 1
-
-
-@pytest.mark.parametrize("order", [("shop", "panel"), ("panel", "shop")])
-@pytest.mark.parametrize(("shared", "is_ambiguous"), [("hub", True), ("zone", False)])
-def test_a_name_that_leads_to_another_project_is_reported(
-    cluster, deployed, order, shared, is_ambiguous
-):
-    networks = {"own": {"name": "own"}, "shared": {"name": shared}}
-    projects = {
-        "shop": {"app": {"networks": dict.fromkeys(networks)}, "db": {"networks": {"own": None}}},
-        "panel": {"db": {"networks": {"shared": None}}},
-    }
-    for name in order:
-        stack = deploy(cluster, name, networks, **projects[name])
-        created = {key: Network(id=f"id-{key}", spec=spec) for key, spec in stack.networks.items()}
-        cluster = replace(deployed(stack), networks=created)
-    warning = (
-        "in project shop, the name db can lead to panel_db on the network hub: connect to shop_db"
-    )
-    assert [warning in text for text in stack.report.warnings] == [True] * is_ambiguous
 
 
 @pytest.mark.parametrize(("constraint", "is_stuck"), [("node.id==m1", True), ("node.id!=x", False)])

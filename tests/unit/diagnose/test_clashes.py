@@ -54,16 +54,9 @@ def cluster(*services, networks=None, **more):
 SHOP = (service("shop_app", "proxy", "shop"), service("shop_db", "shop"))
 
 
-def test_a_client_that_can_reach_the_database_of_another_stack() -> None:
+def test_a_client_is_not_misled_by_the_database_of_another_stack() -> None:
     facts = cluster(*SHOP, service("blog_db", "proxy"), service("wiki_web", "proxy"))
-    (check,) = judge_aliases(facts)
-    assert not check.is_note
-    assert check.text == (
-        "if shop_app connects to db, it can reach blog_db on network proxy instead of shop_db"
-    )
-    for name in ("shop_app", "shop_db", "blog_db"):
-        assert list(judge_aliases(facts, name)) == [check]
-    assert not list(judge_aliases(facts, "wiki_web"))
+    assert not list(judge_aliases(facts))
 
 
 def test_harmless_aliases() -> None:
@@ -91,8 +84,8 @@ def test_many_projects_behind_one_proxy_get_one_line() -> None:
     assert not list(judge_aliases(facts, "s1_db"))
     apis = [service(f"s{number}_api", "proxy", f"s{number}") for number in range(50)]
     (check,) = judge_aliases(cluster(*webs, *apis))
-    assert not check.is_note
-    assert "likewise" in check.text
+    assert check.is_note
+    assert "several stacks also use" in check.text
 
 
 def with_alias(name, alias):
@@ -126,7 +119,7 @@ def test_an_alias_that_is_the_name_of_another_service(name, rival, warns) -> Non
 
 def test_a_name_is_reported_once() -> None:
     (check,) = judge_aliases(cluster(*SHOP, service("db", "shop")))
-    assert check.text.startswith("if shop_app connects to db")
+    assert check.text.startswith("on network shop, the name of service db is also an alias")
 
 
 def test_a_common_alias_is_deliberate() -> None:
