@@ -242,7 +242,7 @@ MOVED = {
     "swarmctl.engineapi.system": "swarmctl.engineapi.handlers.system",
     "swarmctl.engineapi.traefik_warnings": "swarmctl.engineapi.specs.checks",
     "swarmctl.engineapi.volumes": "swarmctl.engineapi.handlers.volumes",
-    "swarmctl.label_spelling": "swarmctl.warnings.label_spelling",
+    "swarmctl.label_spelling": "swarm.settings.label_spelling",
     "swarmctl.label_warnings": "swarmctl.warnings.label_warnings",
     "swarmctl.policy.clients": "swarmctl.warnings.policy_clients",
     "swarmctl.policy.findings": "swarmctl.warnings.policy",

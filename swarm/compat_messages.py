@@ -14,6 +14,7 @@ from swarm.contract import CLONE_PREFIX, ENGINE_WARNING, REFUSED_PREFIX
 if TYPE_CHECKING:  # The model takes too long to import for short commands.
     from swarm.model import TaskReason, TaskStatus, UpdateStatus
 
+KEEPS_RESTRICTIONS: Final = "it keeps its restrictions"
 _OLD_VERSION: Final = "an old version still runs in "
 
 
@@ -56,6 +57,13 @@ def split_obstacle(message: str) -> tuple[str, str]:
     message, _, _ = message.partition(f"; {_OLD_VERSION}")
     status, separator, obstacle = message.partition("; waiting for ")
     return status, separator and f"waiting for {obstacle}"
+
+
+def kept_clause(message: str) -> str:
+    """Return the end of a rollback's message that says how to lift the restrictions it has kept."""
+    status, _ = split_obstacle(message)
+    _, separator, advice = status.partition(f"; {KEEPS_RESTRICTIONS}")
+    return separator + advice
 
 
 def describe_old_version(tasks: int) -> str:

@@ -26,6 +26,8 @@ from swarm.errors import (
     SwarmError,
 )
 from swarm.settings import policy
+from swarm.settings.ineffective_restrictions import check_labels, check_mode
+from swarm.settings.labels import Place
 from swarm.util.files import from_json
 from swarm.util.lookup import lookup
 
@@ -58,6 +60,7 @@ class Containers:
         if publish and not networks:
             raise PreconditionError("publishing ports requires a network: specify one")
         policy.check_labels(spec.labels, standalone=True)
+        check_labels(spec.labels, Place.CONTAINER)
         for text in publish:
             HostPort.parse(text)
         if networks:
@@ -81,6 +84,8 @@ class Containers:
             for request in requests:
                 attached.append(await self._attach(request, workload))  # undone on failure
             _check_published(requests, attached)
+            for attachment in attached if policy.ALLOW in spec.labels else ():
+                check_mode(self._member.networks().find(attachment.network_id).network.spec)
             await self._update_hosts_file(spec.id)
             await self._runtime.start(spec.id)
         except BaseException:

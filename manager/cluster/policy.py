@@ -22,7 +22,7 @@ from swarm.model import (
     Task,
     TaskState,
 )
-from swarm.settings import bridging, policy
+from swarm.settings import bridging, ineffective_restrictions, policy
 from swarm.settings.labels import Place, check_values
 from swarm.settings.policy import Mode
 from swarm.specs import container_of
@@ -183,6 +183,8 @@ def set_policy(tx: Transaction, network_id: str, mode: str, targets: Mapping[str
             f"a network has at most {MAX_LABELS} labels of {MAX_LABEL_BYTES} bytes in total: remove"
             " the rules of containers that no longer exist"
         )
+    if any(targets.values()):
+        ineffective_restrictions.check_mode(spec)
     if mode == Mode.ENFORCE:
         _check_nodes_in_use(tx, network)
     return tx.update(replace(network, spec=spec))

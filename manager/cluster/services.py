@@ -48,9 +48,9 @@ from swarm.model import (
     Version,
 )
 from swarm.settings import devices, interfaces
+from swarm.settings.kept_restrictions import Occasion, explain, keep_restrictions
 from swarm.settings.pins import with_moved_pin
 from swarm.settings.policy import STACK_LABEL
-from swarm.settings.port_restrictions import keep_restrictions
 
 ACTIVE: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 """States of an update in which tasks are being replaced."""
@@ -170,7 +170,7 @@ def move_pin(tx: Transaction, service: Service, old: str, new: str) -> None:
 
 
 def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -> None:
-    """Revert a service to its previous spec.
+    """Revert a service to its previous spec, apart from the restrictions that stay.
 
     ``failure`` is why an update is rolled back automatically. Its spec is then forgotten, so that
     no further rollback deploys it again.
@@ -178,14 +178,19 @@ def roll_back_service(tx: Transaction, service: Service, *, failure: str = "") -
     service = without_superseded(service, for_manual_rollback=not failure)
     if service.previous_spec is None:
         raise PreconditionError(f"service {service.id} does not have a previous spec")
-    updated = _with_spec(service, service.previous_spec)
+    previous = service.previous_spec
+    occasion = Occasion.AUTOMATIC_ROLLBACK if failure else Occasion.ROLLBACK
+    spec = keep_restrictions(service.spec, previous, occasion)
+    updated = _with_spec(service, spec)
+    message = failure or "manually requested rollback"
     if failure:
-        spec = homes.keep_sticky(service.spec, updated.spec)
-        spec = keep_restrictions(service.spec, spec)
+        spec = homes.keep_sticky(service.spec, spec)
         updated = replace(updated, spec=spec, previous_spec=None, previous_spec_version=None)
+        name = spec.annotations.name
+        if clause := explain(name, previous.annotations.labels, spec.annotations.labels):
+            message += f"; {clause}"
     else:
         updated = edited(tx, updated)
-    message = failure or "manually requested rollback"
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=tx.now, message=message)
     _store(tx, updated, status)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from manager.cluster.compat_labels import check_changes
 from manager.cluster.networks import prepare_networks
+from manager.cluster.new_restrictions import check_service_restrictions
 from manager.cluster.service_spec import MAX_SPEC, check_docker_settings, check_own_settings
 from manager.cluster.services import create_service, roll_back_service, update_service
 from manager.cluster.writers import check_writers
@@ -28,6 +29,7 @@ def apply_create(tx: Transaction, spec: ServiceSpec, service_id: str) -> None:
     check_own_settings(spec)
     prepare_networks(tx, spec)
     create_service(tx, spec, service_id=service_id)
+    check_service_restrictions(tx, spec)
     check_writers(tx, service_id)
 
 
@@ -38,6 +40,7 @@ def apply_update(
     check_changes(check_own_settings, spec, service.spec)
     prepare_networks(tx, spec)
     update_service(tx, service, spec, keeps_previous=keeps_previous)
+    check_service_restrictions(tx, spec, service.spec)
     check_writers(tx, service.id, service)
 
 

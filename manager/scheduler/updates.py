@@ -32,7 +32,7 @@ from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import has_finished
 from manager.scheduler.slots import Slot
 from manager.store import View
-from swarm.compat_messages import describe_old_version, reason_of, split_obstacle
+from swarm.compat_messages import describe_old_version, kept_clause, reason_of, split_obstacle
 from swarm.model import Service, SlotState, Task, TaskReason, TaskState, UpdateState, UpdateStatus
 from swarm.reports.rollout import OldVersion, RolloutWait
 from swarm.settings import addressing
@@ -280,9 +280,8 @@ class Update:
             plan.wake(end)
             return None
         state = UpdateState.ROLLBACK_COMPLETED if self.is_rollback else UpdateState.COMPLETED
-        return replace(
-            self._status, state=state, completed_at=self._now, message=f"{self._kind} completed"
-        )
+        message = f"{self._kind} completed{kept_clause(self._status.message)}"
+        return replace(self._status, state=state, completed_at=self._now, message=message)
 
     def monitor_end(self, slots: Sequence[Slot]) -> int | None:
         """Return when the updated slots have been monitored, or None if that is not known yet."""

@@ -24,6 +24,7 @@ from swarm.settings import (
     cron,
     devices,
     interfaces,
+    kept_restrictions,
     network_options,
     policy,
     port_moves,
@@ -411,7 +412,10 @@ LABELS: Final = (
         key=port_moves.KEPT,
         suffix=".FAMILY.PORT:TARGET/PROTOCOL",
         change=Change.INTERNAL,
-        meaning="the restriction of a port that an update without labels has removed",
+        meaning="the restriction of a port that a deployment or an update without labels removed",
+    ),
+    _internal(
+        kept_restrictions.FROM_FILE, "which restrictions the deployed file has set", Place.SERVICE
     ),
     _internal(shared_mounts.GUARDED_LABEL, "the task's data has no older sharing", Place.CONTAINER),
     _internal("overswarm.anonymous-volumes", "the volumes that pass on", Place.CONTAINER),

@@ -15,7 +15,7 @@ import difflib
 import hashlib
 import ipaddress
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, TypeVar
@@ -298,6 +298,15 @@ def mode_of(labels: Mapping[str, str]) -> Mode:
     """Return a network's policy mode. A missing or invalid value counts as ``open``."""
     value = labels.get(MODE, "")
     return Mode(value) if value in tuple(Mode) else Mode.OPEN
+
+
+def only_confirms(rules: Sequence[Rule], published: Collection[Ports]) -> bool:
+    """Return whether rules only open the target ports of published ports to everyone."""
+    for rule in rules:
+        is_public = all(client.kind is Kind.ANY for client in rule.clients)
+        if not is_public or not all(ports in published for ports in rule.ports):
+            return False
+    return bool(rules)
 
 
 def targets_of(labels: Mapping[str, str]) -> dict[str, str]:

@@ -6,8 +6,7 @@ Two families of labels restrict a port: ``overswarm.clients`` limits the clients
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
 from swarm.model import ServiceSpec
@@ -15,11 +14,13 @@ from swarm.settings import addressing, allowlists
 from swarm.settings.addressing import PUBLISH
 from swarm.settings.allowlists import CLIENTS, Allowlist
 from swarm.util.ip import IPNetwork
-from swarm.util.port_ranges import MAX_LISTED_PORTS, show_ranges
+from swarm.util.port_ranges import show_ranges
 
 _Port: TypeAlias = tuple[int, str]
 _UNRESTRICTED: Final = {CLIENTS: allowlists.ANY, PUBLISH: "0.0.0.0/0, ::/0"}
 """Maps each port restriction label to the value that allows every address."""
+_MAX_OVERRIDES: Final = 64
+"""Maximum number of labels that are added for single ports."""
 
 
 class WidenedPort(NamedTuple):
@@ -41,43 +42,50 @@ def widened_ports(old: ServiceSpec, new: ServiceSpec, family: str) -> list[Widen
         after = _allowed(new.annotations.labels, family, port)
         if before is None or before == after:
             continue
-        if after is None or not all(_covers(before, prefix) for prefix in after):
+        if after is None or not all(covers(before, prefix) for prefix in after):
             widened.append(WidenedPort(port, before, after))
     return widened
 
 
-def keep_restrictions(current: ServiceSpec, restored: ServiceSpec) -> ServiceSpec:
-    """Adjust the spec that a rollback restores, so that it relaxes no current port restriction."""
-    for family in (CLIENTS, PUBLISH):
-        labels = _restricted_labels(current, restored, family)
-        restored = replace(restored, annotations=replace(restored.annotations, labels=labels))
-    return restored
+def key_for(labels: Mapping[str, str], family: str, port: _Port) -> str:
+    """Return a family's most specific key that names a port, valid or not, or an empty string."""
+    return next((key for key in _keys(labels, family, port) if key in labels), "")
 
 
-def _restricted_labels(current: ServiceSpec, restored: ServiceSpec, family: str) -> dict[str, str]:
-    labels = dict(restored.annotations.labels)
-    wanted = {port: _allowed(labels, family, port) for port in _ports(restored)}
-    relaxed = widened_ports(current, restored, family)
+def restricted_labels(
+    kept: Mapping[str, str], spec: ServiceSpec, family: str, relaxed: Collection[WidenedPort]
+) -> dict[str, str]:
+    """Return a spec's labels, in which the ``relaxed`` ports have their restriction in ``kept``."""
+    labels = dict(spec.annotations.labels)
+    if not relaxed:
+        return labels
+    wanted = {port: _allowed(labels, family, port) for port in _ports(spec)}
     wanted.update((widened.port, widened.before) for widened in relaxed)
-    has_ranges = family == CLIENTS and allowlists.range_keys(
-        {**labels, **current.annotations.labels}
-    )
-    if relaxed and (has_ranges or len(wanted) > MAX_LISTED_PORTS):
+    ranges = {*allowlists.range_keys(labels), *allowlists.range_keys(kept)}
+    if family == CLIENTS and len(ranges) > 1 and not ranges <= labels.keys():  # They may overlap.
         return _with_compact_labels(labels, family, wanted)
     # Copy the labels as the user wrote them.
     for widened in relaxed:
-        number, protocol = widened.port
-        for key in (f"{family}.{number}/{protocol}", f"{family}.{number}", family):
-            if key in current.annotations.labels:
-                labels[key] = current.annotations.labels[key]
-                break
-            labels.pop(key, None)
-    # A copied label may cover other ports too. Override it for those.
-    for (number, protocol), prefixes in wanted.items():
-        if _allowed(labels, family, (number, protocol)) != prefixes:
-            value = _UNRESTRICTED[family] if prefixes is None else allowlists.show(prefixes)
-            labels[f"{family}.{number}/{protocol}"] = value
+        source = key_for(kept, family, widened.port)
+        labels[source] = kept[source]
+        while (key := key_for(labels, family, widened.port)) != source:
+            del labels[key]
+    # A copied or removed label may cover other ports too. Override it for those.
+    wrong = [port for port in wanted if _allowed(labels, family, port) != wanted[port]]
+    if len(wrong) > _MAX_OVERRIDES:
+        return _with_compact_labels(labels, family, wanted)
+    for number, protocol in wrong:
+        prefixes = wanted[number, protocol]
+        value = _UNRESTRICTED[family] if prefixes is None else allowlists.show(prefixes)
+        labels[f"{family}.{number}/{protocol}"] = value
     return labels
+
+
+def _keys(labels: Mapping[str, str], family: str, port: _Port) -> tuple[str, ...]:
+    if family == CLIENTS:
+        return allowlists.keys_for(*port, labels)
+    number, protocol = port
+    return f"{family}.{number}/{protocol}", f"{family}.{number}", family
 
 
 def _with_compact_labels(
@@ -117,7 +125,8 @@ def _allowed(labels: Mapping[str, str], family: str, port: _Port) -> Allowlist:
     return addressing.parse_lenient(labels).prefixes_of(*port) or None
 
 
-def _covers(prefixes: tuple[IPNetwork, ...], inner: IPNetwork) -> bool:
+def covers(prefixes: tuple[IPNetwork, ...], inner: IPNetwork) -> bool:
+    """Return whether one of some prefixes contains another prefix."""
     return inner in prefixes or any(
         inner.network_address in outer and inner.prefixlen >= outer.prefixlen for outer in prefixes
     )

@@ -11,6 +11,7 @@ from swarm.docker.file_archive import is_archive
 from swarm.docker.jobs import job_size
 from swarm.images.reference import CONSTRAINT_PREFIX
 from swarm.settings import compose, labels
+from swarm.settings.kept_restrictions import FROM_FILE
 from swarmctl.deploy.files import set_file_ids
 from swarmctl.deploy.model import ClusterState
 from swarmctl.deploy.pins import pinned_node
@@ -23,7 +24,7 @@ FOR_NEW_TASKS: Final = frozenset({_LABEL + compose.HEALTH, _LABEL + compose.CONT
 """The settings that neither replace tasks nor reach the running ones."""
 
 _DERIVED_LABELS: Final = frozenset(
-    {compose.MAY_FINISH, compose.FIRST_NODE, compose.PINNED_NODE, compose.DIRECTORY}
+    {compose.MAY_FINISH, compose.FIRST_NODE, compose.PINNED_NODE, compose.DIRECTORY, FROM_FILE}
 )
 """Labels that follow from the state of the cluster, and are no reason for an update."""
 

@@ -7,6 +7,7 @@ from itertools import islice
 from swarm.api.docker.swarmkit.specs_pb2 import NetworkSpec, ServiceSpec
 from swarm.contract import STICKY_LABEL
 from swarm.settings import addressing, compose, devices
+from swarm.settings.kept_restrictions import FROM_FILE, family_of
 from swarm.settings.label_values import boolean_of
 from swarm.settings.local_data import is_data
 from swarm.settings.policy import STACK_LABEL
@@ -245,7 +246,10 @@ def _check_replacement(spec: ServiceSpec, deployed: ServiceSpec, report: Report)
             f" run 'swarm service rm {name}' first"
         )
     for label in sorted(set(labels_of(deployed)) - set(labels_of(spec))):
+        if family_of(label, labels_of(deployed)[label]):
+            continue  # The file has set this restriction, and has dropped it.
         if label.startswith("overswarm.") and label not in {
+            FROM_FILE,
             compose.CONTAINER_NAME,
             compose.DIRECTORY,
             compose.FIRST_NODE,

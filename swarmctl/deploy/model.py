@@ -16,6 +16,7 @@ from swarm.model import Node
 from swarm.reports.facts import InventoryFacts
 from swarm.reports.rollout import RolloutReport
 from swarm.settings.compose import FIRST_NODE
+from swarm.settings.kept_restrictions import Occasion
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.pins import pinned_node
 from swarmctl.deploy.specs import may_run_on, stack_of
@@ -256,13 +257,15 @@ class StackService:
         spec: its spec, which refers to networks, secrets and configs by name only.
         dependencies: its ``depends_on`` entries, by the names of the services in the swarm.
         notes: decisions of the translation that the plan shows if the service changes.
-        not_restored: what a rollback leaves as it is, which the plan always shows.
+        not_restored: what the change leaves as it is, which the plan always shows.
         data_nodes: the IDs of the nodes that already have data for it.
         new_home: the ID of the node that has its volumes, if its recorded home is another.
         replaces: the leftover services that ``--prune`` must remove before it is submitted.
         waits_for: the services that must be submitted before it, because they give up a port.
         released_slots: slots without data that must move, each with its new node's ID, if any.
         resumes: whether to resume its paused update once the failed replicas have recovered.
+        restrictions: those that its file or release asks for. Its spec also has those that stay.
+        occasion: whether it is deployed or rolled back.
     """
 
     key: str
@@ -276,6 +279,8 @@ class StackService:
     waits_for: set[str] = field(default_factory=set)
     resumes: bool = False
     released_slots: dict[int, str] = field(default_factory=dict)
+    restrictions: dict[str, str] | None = None
+    occasion: Occasion = Occasion.DEPLOYMENT
 
     @property
     def first_node(self) -> str:

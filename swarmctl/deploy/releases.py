@@ -13,6 +13,7 @@ from swarm.reports.rollout import RolloutKind, RolloutPhase
 from swarmctl.deploy.changes import changed_settings
 from swarmctl.deploy.model import ClusterState, Stack, StackService
 from swarmctl.deploy.pins import remove_first_pin
+from swarmctl.deploy.restrictions import as_asked_for
 from swarmctl.deploy.specs import copy_of, is_job
 
 _UNFINISHED: Final = (UPDATE_STATE_UPDATING, UPDATE_STATE_PAUSED)
@@ -91,7 +92,7 @@ def _specs(content: ReleaseContent) -> dict[str, ServiceSpec]:
 
 
 def _released(service: StackService) -> ReleasedService:
-    released = ReleasedService(spec=service.spec, key=service.key)
+    released = ReleasedService(spec=as_asked_for(service), key=service.key)
     for name, entry in service.dependencies.items():
         condition = entry.get("condition", "")
         released.dependencies.add(service=name, condition=condition, restart=entry.get("restart"))

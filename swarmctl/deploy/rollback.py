@@ -9,6 +9,7 @@ from swarm.api.overswarm.v1.releases_pb2 import Release, ReleaseContent
 from swarm.errors import PreconditionError
 from swarm.reports.releases import default_target
 from swarm.reports.rollout import RolloutPhase
+from swarm.settings.kept_restrictions import Occasion
 from swarmctl.deploy.changes import changed_settings
 from swarmctl.deploy.conflicts import check_restored
 from swarmctl.deploy.data import local_data
@@ -16,6 +17,7 @@ from swarmctl.deploy.dependencies import dependencies_among, release_graph
 from swarmctl.deploy.files import used_files
 from swarmctl.deploy.model import ClusterState, Report, Stack, StackService
 from swarmctl.deploy.releases import finished_services
+from swarmctl.deploy.restrictions import plan_restrictions
 from swarmctl.deploy.rollback_data import keep_secrets, keep_with_data
 from swarmctl.deploy.server_directory import follow_directory
 from swarmctl.deploy.specs import copy_of, runs_once
@@ -54,6 +56,7 @@ def restore(
         key = entry.key or name.removeprefix(f"{project}_")
         service = StackService(key, copy_of(entry.spec), {})
         report = Report().about(f"service {key}")
+        plan_restrictions(service, cluster, Occasion.ROLLBACK)
         follow_directory(project, service, cluster)
         keep_with_data(service, cluster, report)
         keep_secrets(service, cluster, releases)

@@ -14,6 +14,7 @@ from swarm.errors import InvalidArgumentError
 from swarm.scheduler import constraints
 from swarm.settings import addressing
 from swarm.settings.compose import PINNED_NODE
+from swarm.settings.kept_restrictions import Occasion
 from swarmctl.deploy import lifecycle
 from swarmctl.deploy.colocation import colocate
 from swarmctl.deploy.conflicts import check_conflicts
@@ -47,6 +48,7 @@ from swarmctl.deploy.placement import place, release_empty_slots, start_new_data
 from swarmctl.deploy.ports import published_ports
 from swarmctl.deploy.resources import pids_limit, resources
 from swarmctl.deploy.restarts import adapt_restarts
+from swarmctl.deploy.restrictions import plan_restrictions
 from swarmctl.deploy.seeding import warn_of_unseeded
 from swarmctl.deploy.specs import is_job, labels_of, mode_of
 from swarmctl.deploy.ties import find_ties, report_engine_clients
@@ -92,6 +94,7 @@ def translate(project: Project, cluster: ClusterState, *, prune: bool = False) -
         resumes = not lifecycle.has_failure_action(project.services[key])
         notes = _notes(project, key)
         stack.services[name] = StackService(key, spec, dependencies, notes, resumes=resumes)
+        plan_restrictions(stack.services[name], cluster, Occasion.DEPLOYMENT)
     stack.notes.extend(describe_project(project))
     keep_volume_settings(stack, cluster)
     report_engine_clients(project, stack, cluster)

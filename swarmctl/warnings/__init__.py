@@ -3,7 +3,7 @@
 Start with ``spec_warnings``, which finds settings without an effect. No module here sends
 requests: callers pass in what they know about the cluster.
 
-- ``label_warnings`` and ``label_spelling`` check the ``overswarm.*`` labels.
+- ``label_warnings`` checks the ``overswarm.*`` labels.
 - ``access_warnings`` notices an update that lifts a restriction, and ``dropped_labels`` one that
   resumes a schedule or lets a service leave its data.
 - ``policy`` finds rules that protect less, or allow less, than they seem to. ``policy_clients``

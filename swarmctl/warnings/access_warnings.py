@@ -1,4 +1,4 @@
-"""Warns when an update or rollback lifts a service's network restrictions."""
+"""Warns when an update lifts the restriction of a published port."""
 
 from __future__ import annotations
 
@@ -9,19 +9,13 @@ from swarm.api.docker.swarmkit import specs_pb2
 from swarm.model import ServiceSpec
 from swarm.settings.addressing import PUBLISH
 from swarm.settings.allowlists import CLIENTS, Allowlist, range_keys, show
-from swarm.settings.policy import ALLOW, OUTBOUND, STACK_LABEL
+from swarm.settings.policy import STACK_LABEL
 from swarm.settings.port_restrictions import widened_ports
 from swarm.util.port_ranges import MAX_LISTED_PORTS, show_ranges
 
 
-def access_warnings(
-    old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec, *, replaces_spec: bool
-) -> Iterator[str]:
-    """Yield a warning for each port that loses a restriction.
-
-    ``replaces_spec`` is true for deployments and rollbacks, which undo earlier edits as a side
-    effect. They also get warnings about restrictions that become wider and rules that disappear.
-    """
+def access_warnings(old: specs_pb2.ServiceSpec, new: specs_pb2.ServiceSpec) -> Iterator[str]:
+    """Yield a warning for each port that loses a restriction altogether."""
     name = old.annotations.name
     old_labels = old.annotations.labels
     new_labels = new.annotations.labels
@@ -30,23 +24,14 @@ def access_warnings(
     where = "under deploy.labels" if STACK_LABEL in new_labels else "with --label-add"
     old_spec = codec.decode(ServiceSpec, old)
     new_spec = codec.decode(ServiceSpec, new)
-    for family, everything, more in (
-        (CLIENTS, "to all clients", "to more clients"),
-        (PUBLISH, "on all addresses", "on more addresses"),
-    ):
+    for family, extent in ((CLIENTS, "to all clients"), (PUBLISH, "on all addresses")):
         for ports, key, before, after in _widened(old_spec, new_spec, family):
-            if after is not None and not replaces_spec:
-                continue
-            extent = everything if after is None else f"{more} ({show(after)})"
-            label = f"{key}={show(before).replace(' ', '')}"
-            yield (
-                f"port {ports} of service {name} is now open {extent}: to restrict it"
-                f" again, set {label} {where}"
-            )
-    for key in (ALLOW, OUTBOUND):
-        if replaces_spec and key in old_labels and key not in new_labels:
-            label = f"{key}={old_labels[key]}"
-            yield f"service {name} has lost its rules: to restore them, set {label!r} {where}"
+            if after is None:
+                label = f"{key}={show(before).replace(' ', '')}"
+                yield (
+                    f"port {ports} of service {name} is now open {extent}: to restrict it"
+                    f" again, set {label} {where}"
+                )
 
 
 def _widened(

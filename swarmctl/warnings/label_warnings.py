@@ -9,8 +9,9 @@ from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import InvalidArgumentError
 from swarm.settings import addressing, allowlists
+from swarm.settings.ineffective_restrictions import label_errors
+from swarm.settings.label_spelling import correction, meant_setting
 from swarm.settings.labels import PREFIX, Label, Place, find
-from swarmctl.warnings.label_spelling import meant_setting
 
 
 class IgnoredLabel(NamedTuple):
@@ -28,12 +29,13 @@ class IgnoredLabel(NamedTuple):
 def ignored_service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[IgnoredLabel]:
     labels = spec.annotations.labels
     yield from unknown_labels(labels, Place.SERVICE)
+    refused = dict(label_errors(labels, Place.SERVICE))
     for key in sorted(labels):
         label = find(key, Place.SERVICE)
         if label is None:
             continue
         if reason := _why_idle(label, key, spec):
-            yield IgnoredLabel(key, f"label {key[:80]} has no effect: {reason}", is_mistake=False)
+            yield IgnoredLabel(key, f"label {key[:80]} has no effect: {reason}", key in refused)
     of_containers = spec.task.container.labels
     for ignored in unknown_labels(of_containers, None, "the container label"):
         is_copy = labels.get(ignored.key) == of_containers[ignored.key]
@@ -69,7 +71,7 @@ def unknown_labels(
         meant = meant_setting(key, value)
         if meant or key.lower().startswith(PREFIX):
             shown = repr(key[:80]) if " " in key else key[:80]
-            reason = _correction(key, value, meant, place) if meant else "there is no such setting"
+            reason = correction(key, value, meant, place) if meant else "there is no such setting"
             is_mistake = meant is not None and meant.is_setting(_respelt(key, meant), value)
             is_mistake = is_mistake or allowlists.is_intended(key, value)
             yield IgnoredLabel(key, f"{kind} {shown} has no effect: {reason}", is_mistake)
@@ -77,19 +79,6 @@ def unknown_labels(
 
 def _respelt(key: str, meant: Label) -> str:
     return ".".join((meant.key, *key.split(".")[2:])) if meant.suffix else meant.key
-
-
-def _correction(key: str, value: str, meant: Label, place: Place | None) -> str:
-    name, colon, inline = key[:100].partition(":")
-    if colon and not value:
-        return f"in a list of labels, write {f'{name.strip()}={inline.strip()}'!r}"
-    where = f"is {meant.places[0].noun}: set it with {meant.places[0].how}"
-    if place is Place.CONTAINER and meant.places[0] is Place.SERVICE:
-        where = f"is {Place.SERVICE.noun}: use 'docker service create' instead"
-    if meant.matches(key):
-        return f"there is no such setting here; it {where}"
-    guess = f"there is no such setting; did you mean {meant.key}{meant.suffix}?"
-    return guess if place in meant.places else f"{guess} That {where}"
 
 
 def _why_idle(label: Label, key: str, spec: specs_pb2.ServiceSpec) -> str:

@@ -236,11 +236,12 @@ class Specs:
             if network in self.networks
         }
         rules = _rules(labels.get(ALLOW, "none"))
+        targets = {_ports(port, port.target_port) for port in spec.endpoint.ports}
         if ALLOW in labels and not networks:
             text = f"the rules of {name} have no effect"
             yield subject.finding(Fault.OPEN, text, "it is on no overlay network")
         elif ALLOW in labels and not (
-            Mode.ENFORCE in modes.values() and _only_confirms(rules, spec.endpoint.ports)
+            Mode.ENFORCE in modes.values() and policy.only_confirms(rules, targets)
         ):
             yield from _not_enforced(
                 subject, modes, self.networks, self._by_id.keys(), in_stack=bool(_stack(spec))
@@ -427,16 +428,6 @@ def _has_allowlist(labels: Mapping[str, str], port: PortConfig) -> bool:
     number = port.published_port or port.target_port
     clients = allowlists.clients_of(labels, number, _ports(port, number).protocol)
     return clients is not None and all(prefix.prefixlen for prefix in clients)
-
-
-def _only_confirms(rules: Sequence[Rule], ports: Iterable[PortConfig]) -> bool:
-    """Return whether rules only open published ports to everyone, as :func:`_published` advises."""
-    targets = {_ports(port, port.target_port) for port in ports}
-    for rule in rules:
-        is_public = all(client.kind is Kind.ANY for client in rule.clients)
-        if not is_public or not targets.issuperset(rule.ports):
-            return False
-    return bool(rules)
 
 
 def _wrong_ports(

@@ -90,7 +90,7 @@ def test_advice_about_services_and_settings(operator, tmp_path):
     shared = f"--mount type=bind,source={tmp_path},target=/mnt"
     idle = f"{create} --image unused --replicas 0 {data}"
     for line in (
-        "network create lobby",
+        "network create --policy open lobby",
         f"client-cert create --docker read-only --expiry 48h --out {tmp_path}/ci ci",
         f"{create} --image unused --replicas 0 {shared} --name loose",
         f"{idle} --name eager {here} --update-order start-first",

@@ -410,7 +410,7 @@ def test_closed_paths_raise_no_alarm_and_nobody_sees_the_packets(site, extra):
     cluster = site.cluster
     cluster.network("strict", "--ipv6", "--label=overswarm.policy=enforce")
     cluster.network("audit", "--label=overswarm.policy=audit")
-    cluster.network("inner", "--internal")
+    cluster.network("inner", "--internal", "--label=overswarm.policy=open")
     networks = [f"--network={name}" for name in ("strict", "audit", "inner")]
     cluster.swarm("m1", "run", "-d", "--name=guest", *networks, "--", "sleep", "900")
 

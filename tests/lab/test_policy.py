@@ -67,6 +67,12 @@ def test_rules_of_services_and_containers():
         swarm = cluster.swarm
         cluster.network("net", "--ipv6")
         create = ("service", "create", "--network", "net", "--name")
+        advice = "swarm network update --policy enforce net"
+        assert advice in cluster.refused("m1", *create, "x", "--allow", "none", "true")
+        guest = ("run", "--rm", "--network", "net", "--label", "overswarm.allow=none", "true")
+        assert advice in cluster.refused("w2", *guest)
+        assert "of a service" in cluster.refused("w2", "run", "-loverswarm.clients=none", "true")
+        swarm("m1", "network", "update", "--policy", "open", "net")
         created = cluster.attempt(
             "m1", *create, "db", "--constraint", "node.hostname==w1", "-p", "8088:8080",
             "--allow", "8080 from label:role=api", *SERVE,

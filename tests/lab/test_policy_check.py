@@ -71,10 +71,12 @@ def test_mistakes_are_found_before_during_and_after_a_deployment():
         assert check("-c", "-", "shop", stdin=misspelt) == (1, ["ignored-label"])
         assert run("swarm", "service", "ls", "-q").stdout == ""
 
-        deployed = run("swarm", *DEPLOY, "shop", stdin=wrong)
-        assert (deployed.returncode, TYPO in deployed.stderr) == (0, True), deployed.stderr
+        deployed = run("docker", *DEPLOY, "shop", stdin=wrong)
+        assert deployed.returncode == 1
         assert "did you mean overswarm.outbound?" in deployed.stderr
-        assert check() == check("shop") == (1, faults)
+        deployed = run("swarm", *DEPLOY, "shop", stdin=stack(client="apj", mode="audit"))
+        assert (deployed.returncode, TYPO in deployed.stderr) == (0, True), deployed.stderr
+        assert check() == check("shop") == (1, faults[1:])
         assert TYPO in run("docker", "stack", "ps", "shop").stderr
         assert TYPO in str(asyncio.run(problems_on_the_page(lab)))
         assert TYPO in run("swarm", "doctor").stdout
@@ -86,8 +88,17 @@ def test_mistakes_are_found_before_during_and_after_a_deployment():
         run("swarm", "network", "update", "--policy", "enforce", "shop_back")
         assert check("--strict") == (0, [])
 
+        # A command's restriction survives a deployment, and the file's goes with its line.
+        run("swarm", "service", "update", "-d", "--outbound-add", "none", "shop_db")
+        run("docker", "service", "scale", "-d", "shop_db=0")
+        deployed = run("docker", *DEPLOY, "shop", stdin=stack("team"))
+        assert "--label-rm=overswarm.outbound shop_db" in deployed.stderr
+        form = '{{index .Spec.Labels "overswarm.outbound"}};'
+        limits = run("docker", "service", "inspect", "-f", form, "shop_api", "shop_db")
+        assert limits.stdout.split() == [";", "none;"]
+
         # The node has no engine, so a task of a stack file would have an error of its own.
-        labels = ("-l", "com.docker.stack.namespace=blog", "-l", "overswarm.egress=none")
+        labels = ("-l", "com.docker.stack.namespace=blog", "-l", "overswam.sticky=true")
         run("swarm", "service", "create", "--name", "blog_web", *labels, "sleep", "999")
         errors = ("docker", "stack", "ps", "--no-trunc", "--format", "{{.Error}}", "blog")
         eventually(lambda: "policy warning: service blog_web: label" in run(*errors).stdout, True)

@@ -29,6 +29,7 @@ from swarmctl.deploy.files import new_files, set_file_ids
 from swarmctl.deploy.model import ClusterState, FileName, Stack, StackService
 from swarmctl.deploy.pins import pinned_node, remove_first_pin
 from swarmctl.deploy.plan import Action, Step
+from swarmctl.deploy.restrictions import has_new_record, keep_restrictions
 from swarmctl.deploy.specs import copy_of, runs_once
 
 
@@ -195,10 +196,15 @@ class Submitter:
         ]
 
     def _is_needed(self, step: Step) -> bool:
-        """Return whether a step sends a spec. Renewing credentials does, but restarts nothing."""
+        """Return whether a step sends a spec. Renewing credentials does, but restarts nothing.
+
+        The same goes for the record of the file's restrictions.
+        """
         spec = step.service.spec
+        deployed = self.cluster.services.get(step.service.name)
+        renews = self._login(spec) or (deployed and has_new_record(spec, deployed.spec))
         is_change = step.action not in {Action.KEEP, Action.START}
-        return is_change or (bool(self._login(spec)) and not runs_once(spec))
+        return is_change or (bool(renews) and not runs_once(spec))
 
     def is_stored(self, step: Step, stored: ServiceSpec) -> bool:
         """Return whether a service's stored spec is the one that its step wants."""
@@ -214,6 +220,8 @@ class Submitter:
         version = None if deployed is None else (deployed.id, deployed.spec_version.index)
         if self._versions.get(name, version) != version:
             return True
+        if deployed is not None:  # Someone may have closed a port since the plan was made.
+            keep_restrictions(step.service, deployed.spec)
         if deployed is not None and step.action is Action.RUN:
             # Updating a job would stop its run, perhaps in the middle of a migration.
             is_same = self.is_stored(step, deployed.spec)

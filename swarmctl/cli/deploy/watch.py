@@ -8,6 +8,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from swarm.compat_messages import kept_clause
 from swarm.contract import SCHEDULE_LABEL
 from swarm.docker.convert import Json
 from swarm.errors import NotFoundError, PreconditionError
@@ -186,7 +187,9 @@ class Watch:
         if report.phase is RolloutPhase.PAUSED:
             raise PreconditionError("the update failed, and so did its rollback")
         if report.phase is not RolloutPhase.UPDATING:
-            raise PreconditionError("the update failed, and was rolled back")
+            raise PreconditionError(
+                f"the update failed, and was rolled back{kept_clause(report.message)}"
+            )
         self.text = "rolling back"
 
     def _count_failures(self, report: RolloutReport, *, is_excused: bool) -> None:

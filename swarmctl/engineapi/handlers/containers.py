@@ -12,9 +12,14 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import quote, urlencode
 
+from swarm.api import codec
 from swarm.contract import KEPT_MAC_OPTION, TASK_LABEL
 from swarm.docker.containers import ContainerJson, EndpointJson, endpoints_of
 from swarm.docker.convert import Json, fields
+from swarm.model import NetworkSpec
+from swarm.settings.ineffective_restrictions import check_labels, check_mode
+from swarm.settings.labels import Place
+from swarm.settings.policy import ALLOW
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.handlers.connections import drop_swarm_id, has_swarm_id
 from swarmctl.engineapi.handlers.networks import (
@@ -43,6 +48,7 @@ _LIMIT: Final = re.compile(r"[1-9][0-9]{0,18}")
 async def create(call: Call) -> Response:
     body = await call.body()
     warnings = translate_container(await call.gap(), body)
+    check_labels(_labels(body), Place.CONTAINER)
     if call.version >= SEVERAL_NETWORKS:  # Earlier versions ignore the endpoint's address.
         warnings += _replace_outdated_mac(body)
     for endpoint in _endpoints(body).values():
@@ -70,13 +76,18 @@ async def create(call: Call) -> Response:
         if fields(endpoint).get("macaddress"):
             reason = (await call.gap()).explain(f"the MAC address on {name}", SEVERAL_NETWORKS)
             warnings.append(f"{reason}; it has no effect")
-    if isinstance(labels := fields(body).get("labels"), dict):
-        texts = {key: str(value or "") for key, value in labels.items()}
-        warnings += container_warnings(call.query.get("name") or created["Id"], texts)
+    warnings += container_warnings(call.query.get("name") or created["Id"], _labels(body))
     if warnings:
         created["Warnings"] = [*(created.get("Warnings") or ()), *warnings]
         answer.body = json.dumps(created).encode() + b"\n"
     return answer
+
+
+def _labels(body: Json) -> dict[str, str]:
+    labels = fields(body).get("labels")
+    if not isinstance(labels, dict):
+        return {}
+    return {key: str(value or "") for key, value in labels.items()}
 
 
 def _replace_outdated_mac(body: Json) -> list[str]:
@@ -221,6 +232,8 @@ async def _prepare_network(call: Call, body: Json, text: str) -> list[str]:
         return await _wait_if_unseen(call, text)
     if not network.is_of_swarm:
         return []
+    if ALLOW in _labels(body) and network.stored is not None:
+        check_mode(codec.decode(NetworkSpec, network.stored.spec))
     name = network.engine_name()
     _rename_networks(body, {text: name})
     if network.in_engine is None and network.stored is not None:

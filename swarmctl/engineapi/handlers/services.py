@@ -22,7 +22,11 @@ from swarmctl.engineapi.handlers.networks import resolve_targets
 from swarmctl.engineapi.request import Call, labels_of, read_spec
 from swarmctl.engineapi.specs.checks import add_stack_problems, rule_warnings, traefik_warnings
 from swarmctl.engineapi.specs.compat_images import constrain_for_older_managers
-from swarmctl.engineapi.specs.kept_labels import keep_protection
+from swarmctl.engineapi.specs.kept_labels import (
+    keep_protection,
+    keep_restrictions,
+    kept_by_rollback,
+)
 from swarmctl.engineapi.specs.names import random_name, unused_name
 from swarmctl.engineapi.specs.releases import release_numbers
 from swarmctl.engineapi.specs.rollbacks import rollback_warnings
@@ -97,6 +101,7 @@ async def create(call: Call) -> Response:
             stem, {service.spec.annotations.name for service in similar}
         )
     await resolve_targets(call, spec.task.networks)
+    warnings += keep_restrictions(call, spec)
     warnings += mode_warnings(spec) + swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec)
     warnings += await traefik_warnings(call, spec)
@@ -129,6 +134,7 @@ async def update(call: Call) -> Response:
         job.max_concurrent = job.max_concurrent or job.total_completions
     if "labels" not in fields(body) and call.query.get("rollback") != "previous":
         warnings += await keep_protection(call, spec, service.spec)
+    warnings += keep_restrictions(call, spec, service.spec)
     warnings += mode_warnings(spec) + swap_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec, service.spec)
     warnings += await traefik_warnings(call, spec, service.spec)
@@ -158,10 +164,9 @@ async def update(call: Call) -> Response:
             f" 'swarm compose -p {stack} start'"
         )
     warnings += unstick_warnings(service.spec, updated.spec)
-    replaces_spec = rollback == "previous" or is_deployment(call, spec)
-    warnings += access_warnings(service.spec, updated.spec, replaces_spec=replaces_spec)
+    warnings += access_warnings(service.spec, updated.spec)
     if rollback == "previous":
-        warnings += rollback_warnings(call, service, updated)
+        warnings += kept_by_rollback(service, updated) or rollback_warnings(call, service, updated)
     return answer({"Warnings": warnings or None})
 
 

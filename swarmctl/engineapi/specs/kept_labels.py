@@ -1,4 +1,4 @@
-"""Keeps the labels that protect a service if an update has no ``Labels`` key.
+"""Keeps the labels that protect a service if a stack file lacks them, or an update has no labels.
 
 Tools such as Dokploy build each spec anew without labels, and discard the API's warnings.
 """
@@ -11,24 +11,58 @@ from typing import Final
 import structlog
 
 from swarm.api import codec
-from swarm.api.docker.swarmkit import specs_pb2
+from swarm.api.docker.swarmkit import objects_pb2, specs_pb2
 from swarm.contract import STICKY_LABEL
 from swarm.docker.predefined import PREDEFINED
 from swarm.errors import InvalidArgumentError
 from swarm.model import PortConfig, PublishMode, ServiceSpec
-from swarm.settings import addressing
+from swarm.settings import addressing, kept_restrictions
 from swarm.settings.addressing import PUBLISH
 from swarm.settings.allowlists import CLIENTS
-from swarm.settings.labels import Place, find
-from swarm.settings.policy import ALLOW, OUTBOUND
+from swarm.settings.kept_restrictions import Occasion, family_of
+from swarm.settings.policy import OUTBOUND
 from swarm.settings.port_moves import KEPT, Port, PortLabels
 from swarmctl.engineapi.request import Call
+from swarmctl.engineapi.specs.sticky import is_deployment
 
 _OF_PORTS: Final = frozenset({CLIENTS, PUBLISH, KEPT})
-PROTECTIVE: Final = _OF_PORTS | {ALLOW, OUTBOUND, STICKY_LABEL}
-"""The families of labels that restrict a service's traffic, or keep it with its data."""
 
 log = structlog.get_logger(component="engineapi")
+
+
+def keep_restrictions(
+    call: Call, spec: specs_pb2.ServiceSpec, current: specs_pb2.ServiceSpec | None = None
+) -> list[str]:
+    """Give a stack file's spec the restrictions that commands have set, and return a warning."""
+    labels = spec.annotations.labels
+    asked_for = dict(labels)
+    # 'docker service scale' looks like a deployment, but sends the stored labels back.
+    if is_deployment(call, spec) and (current is None or labels != current.annotations.labels):
+        labels.update(kept_restrictions.from_file(labels))
+        if current is not None:
+            old, new = codec.decode(ServiceSpec, current), codec.decode(ServiceSpec, spec)
+            kept = kept_restrictions.keep_restrictions(old, new, Occasion.DEPLOYMENT)
+            labels.clear()
+            labels.update(kept.annotations.labels)
+    labels.update(kept_restrictions.with_record(labels))
+    return _kept_warnings(asked_for, spec)
+
+
+def kept_by_rollback(before: objects_pb2.Service, after: objects_pb2.Service) -> list[str]:
+    """Return a warning if a rollback has kept restrictions that the previous spec lacks."""
+    has_no_target = before.rollback_target in {
+        objects_pb2.ROLLBACK_TARGET_REPEATED,
+        objects_pb2.ROLLBACK_TARGET_SUPERSEDED,
+    }
+    if has_no_target and before.spec == after.spec:
+        return []
+    return _kept_warnings(before.previous_spec.annotations.labels, after.spec)
+
+
+def _kept_warnings(asked_for: Mapping[str, str], spec: specs_pb2.ServiceSpec) -> list[str]:
+    name = spec.annotations.name
+    clause = kept_restrictions.explain(name, asked_for, spec.annotations.labels)
+    return [f"service {name}: {clause}"] if clause else []
 
 
 async def keep_protection(
@@ -41,7 +75,7 @@ async def keep_protection(
     new = codec.decode(ServiceSpec, spec)
     old = codec.decode(ServiceSpec, current)
     stored = old.annotations.labels
-    labels = {key: value for key, value in stored.items() if _family(key, value) in PROTECTIVE}
+    labels = {key: value for key, value in stored.items() if _is_protective(key, value)}
     if not labels:
         return []
     is_unchanged = (old.endpoint, old.task.networks) == (new.endpoint, new.task.networks)
@@ -77,7 +111,7 @@ def _adapted(
     labels: Mapping[str, str], old: ServiceSpec, new: ServiceSpec, drivers: set[str]
 ) -> dict[str, str]:
     """Return the protective labels for a service's new ports and network drivers."""
-    kept = {key: value for key, value in labels.items() if _family(key, value) not in _OF_PORTS}
+    kept = {key: value for key, value in labels.items() if family_of(key, value) not in _OF_PORTS}
     ports = [Port.of(port) for port in _ports(new)]
     targets = {(port.target, port.protocol) for port in ports}
     for family in (CLIENTS, PUBLISH):
@@ -99,10 +133,9 @@ def _adapted(
     return kept
 
 
-def _family(key: str, value: str) -> str:
-    """Return the key of a setting without its port, or an empty string for another label."""
-    label = find(key, Place.SERVICE)
-    return label.key if label is not None and label.is_setting(key, value) else ""
+def _is_protective(key: str, value: str) -> bool:
+    """Return whether a label restricts a service's traffic, or keeps it with its data."""
+    return key == STICKY_LABEL or bool(family_of(key, value))
 
 
 def _ports(spec: ServiceSpec) -> Sequence[PortConfig]:

@@ -249,5 +249,5 @@ main()
 
 
 def test_run_warns_about_a_label_that_only_services_obey(no_daemon, capsys):
-    invoke(["--host", no_daemon, "run", "--label", "overswarm.clients=10.0.0.1", "true"])
-    assert "Warning: label overswarm.clients has no effect" in capsys.readouterr().err
+    invoke(["--host", no_daemon, "run", "--label", "overswarm.vip=10.0.0.1", "true"])
+    assert "Warning: label overswarm.vip has no effect" in capsys.readouterr().err

@@ -139,11 +139,18 @@ async def test_the_swarm_of_the_engine_is_not_hidden(
 
 
 async def test_a_label_that_only_services_obey_gets_a_warning(client) -> None:
-    labels = {"overswarm.clients": "10.0.0.1", "overswarm.allow": "80 from web", "role": "db"}
+    labels = {"overswarm.vip": "10.0.0.1", "overswarm.allow": "80 from web", "role": "db"}
     answer = await client.post("/v1.41/containers/create", json={"Image": "x", "Labels": labels})
     (warning,) = (await answer.json())["Warnings"]
-    assert warning.startswith("label overswarm.clients has no effect")
+    assert warning.startswith("label overswarm.vip has no effect")
     assert "is a label of a service: use 'docker service create'" in warning
+
+
+async def test_an_allowlist_on_a_container_is_refused(engine: OldEngine, client) -> None:
+    body = {"Image": "x", "Labels": {"overswarm.clients": "10.0.0.1"}}
+    answer = await client.post("/v1.41/containers/create", json=body)
+    assert (answer.status, engine.asked) == (400, [])
+    assert "use 'docker service create'" in (await answer.json())["message"]
 
 
 async def test_a_container_on_several_networks(

@@ -14,11 +14,13 @@ from support.waiting import eventually
 from manager.rpc import plans
 from swarm.api.docker.swarmkit import control_pb2, types_pb2
 from swarm.api.overswarm.v1.projects_pb2 import StopServiceRequest
+from swarm.api.overswarm.v1.releases_pb2 import Release, ReleaseContent
 from swarm.api.overswarm.v1.slots_pb2 import ReleaseSlotRequest
 from swarm.client import connect
 from swarm.contract import MANAGER_SOCKET
 from swarm.errors import DeadlineError, SwarmError, UnavailableError
 from swarm.model import TaskState
+from swarm.settings.kept_restrictions import restrictions
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.submit import Submitter, create_prerequisites
@@ -26,6 +28,8 @@ from swarmctl.cli.deploy.validation import validate
 from swarmctl.cli.services.commands import send_update, set_replicas
 from swarmctl.deploy.model import ClusterState, FileName, Project
 from swarmctl.deploy.plan import Action, plan
+from swarmctl.deploy.releases import content_of
+from swarmctl.deploy.rollback import restore
 from swarmctl.deploy.translate import complete, translate
 
 JOB = {"deploy": {"mode": "replicated-job"}, "network_mode": "host"}
@@ -428,3 +432,58 @@ async def test_every_kind_of_step_happens_once_whichever_call_fails(site, swarm,
     assert steps["forced"].force
     assert steps["heir"].service.replaces
     assert Counter(workers.runs.values()) == {key: row[3] for key, row in STEPS.items()}
+
+
+async def test_a_commands_allowlist_survives_deployments_and_rollbacks(swarm, api) -> None:
+    key, rule = "overswarm.clients.8080", "overswarm.clients"
+    port = {"ports": [{"target": 80, "published": "8080", "mode": "host"}]}
+
+    def file(version, labels=None):
+        return {"db": {**port, "image": version, "deploy": {"labels": labels or {}}}}
+
+    def held():
+        return restrictions(swarm.view.services.find("shop_db").spec.annotations.labels)
+
+    def command(site, labels):
+        service = site.api.get("/services/shop_db")
+        service["Spec"]["Labels"] |= labels
+        send_update(site.api, service, registryAuthFrom="spec")
+
+    def story(site):
+        site.submit(file("v1", {rule: "10.0.0.0/8"}))
+        command(site, {key: "none"})
+        service = site.api.get("/services/shop_db")
+        target = f"/services/shop_db/update?rollback=previous&version={service['Version']['Index']}"
+        (warning,) = site.api.call("POST", target, service["Spec"])["Warnings"]
+        assert warning.endswith(f"swarm service update --label-rm={key} shop_db")
+        stack, cluster, (step,) = site.plan(file("v1", {rule: "10.0.0.0/8"}))
+        assert step.action is Action.KEEP
+        assert f"--label-rm={key}" in step.service.not_restored[0]
+        release = content_of(stack, cluster, ReleaseContent())
+        assert key not in release.services[0].spec.annotations.labels
+
+        site.submit(file("v2"))
+        assert held() == {key: "none"}
+        restored = restore("shop", Release(), release, [], site.state()).services["shop_db"]
+        assert restrictions(restored.spec.annotations.labels) == {rule: "10.0.0.0/8", key: "none"}
+        site.submit(file("v2", {key: "none"}))
+        site.submit(file("v2"))
+        assert held() == {}
+
+        stack, _, steps = site.plan(file("v3"))
+        command(site, {key: "10.0.0.1"})  # while the images are being built
+        Submitter(
+            api=site.api,
+            client=site.client,
+            stack=stack,
+            cluster=site.state(),
+            read_state=site.state,
+            with_registry_auth=False,
+        ).submit(steps[0])
+        assert held() == {key: "10.0.0.1"}
+        site.submit(file("v3", {key: "any"}))
+        assert held() == {key: "any"}
+
+    host = f"unix://{swarm.run_dir / MANAGER_SOCKET}"
+    with connect(host) as client:  # The worker of the other tests cannot enforce an allowlist.
+        await asyncio.to_thread(story, Site(host, client, next(iter(swarm.view.nodes)).id))

@@ -29,7 +29,7 @@ from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.identity.ids import new_id
 from swarm.net.sockets import listen_unix
 from swarm.release import version
-from swarm.settings.policy import ALLOW, STACK_LABEL
+from swarm.settings.policy import ALLOW, MODE, STACK_LABEL
 from swarmctl.engineapi.server import ApiServer
 from swarmctl.engineapi.upstream.daemon import Daemon
 from swarmctl.warnings.policy import Specs
@@ -239,7 +239,11 @@ async def test_warnings_are_those_of_the_whole_cluster(swarm: Any, http: Any) ->
             assert response.ok, await response.text()
             return (await response.json()).get("Warnings", [])
 
-    networks = [await swarm.network(name, attachable=False) for name in ("near", "far")]
+    for name in ("near", "far"):
+        network = {"Name": name, "Driver": "overlay", "Labels": {MODE: "open"}}
+        async with http.post("/networks/create", json=network) as response:
+            assert response.ok, await response.text()
+    networks = (await swarm.control.ListNetworks(control_pb2.ListNetworksRequest())).networks
     await create("shop_api", "near", {STACK_LABEL: "shop", "tier": "front"})
     await create("proxy", "near", {}, {"role": "edge"})
     await create("blog_web", "far", {STACK_LABEL: "blog"}, {"tier": "back"})

@@ -209,9 +209,9 @@ ACCEPTED = (
     (f"{IDLE} -l overswarm.discovery=consul true", "'early' or 'healthy'"),
     (f"{IDLE} -l overswarm.srv.name=web true", "not a port number"),
     (f"{IDLE} -l overswarm.publisher=acme -p 80 true", "overswarm.publisher has no effect"),
-    (f"{IDLE} -l overswarm.publish=yes true", "publishes no port"),
+    (f"{IDLE} -l overswarm.publish=10.0.0.1 true", "publishes no port"),
     (f"{IDLE} -l overswarm.schedule.timezone=UTC true", "has no label overswarm.schedule"),
-    (f"{IDLE} -l overswarm.policy=gold true", "no such setting"),
+    (f"{IDLE} -l overswarm.plan=gold true", "no such setting"),
     (f"{IDLE} --image a --container-label overswarm.vip=10.0.0.9", "the container label"),
     (f"{IDLE} --mount type=tmpfs,target=/a,volume-nocopy true", "volume-* options have no effect"),
     (f"{IDLE} --stop-signal '' true", "without an image"),
@@ -225,7 +225,7 @@ ACCEPTED = (
     ("network create --opt encrypted=true --opt Encrypted=false n3", "encrypted decides"),
     ("network create --ipam-opt colour=red n4", "IPAM option colour"),
     ("network create --label overswarm.multicast=swarm n5", "set it with --opt"),
-    ("network create --label overswarm.policies=gold n6", "no such setting"),
+    ("network create --label overswarm.plan=gold n6", "no such setting"),
 )
 """Commands that an earlier release or Docker runs, each with a part of its warning."""
 
@@ -251,7 +251,8 @@ async def test_commands_that_once_ran_are_accepted(
 @pytest.mark.long
 async def test_an_update_without_labels_keeps_the_protective_ones(swarm: Any, cli: Cli) -> None:
     post = partial(asyncio.to_thread, Api(f"unix://{swarm.run_dir / MANAGER_SOCKET}").call, "POST")
-    await post("/networks/create", {"Name": "blue", "Driver": "overlay"})
+    network = {"Name": "blue", "Driver": "overlay", "Labels": {"overswarm.policy": "audit"}}
+    await post("/networks/create", network)
 
     def spec(published: int = 5433, target: int = 5432, network: str = "blue") -> dict[str, Any]:
         port = {"PublishedPort": published, "TargetPort": target, "PublishMode": "host"}

@@ -338,7 +338,7 @@ COMMANDS = {
     "network update": _one(
         "network update --policy audit $options n",
         _POOLS | {"--allow": Option("'db=80 from any'"), "--allow-rm": Option("old")},
-        before=("network create n", "network update --allow 'old=80 from any' n"),
+        before=("network create --policy open n", "network update --allow 'old=80 from any' n"),
         observe=_NETWORK,
         after=_NO_NETWORK,
     ),

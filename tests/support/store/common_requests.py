@@ -50,7 +50,7 @@ class Requests:
         No node can run their tasks.
         """
         labels = {STACK_LABEL: stack}
-        network = {"Name": stack, "Driver": "overlay", "Labels": labels}
+        network = {"Name": stack, "Driver": "overlay", "Labels": {**labels, MODE: "open"}}
         await self._send("POST", "/networks/create", network)
         await self._send("POST", "/configs/create", _file(stack, labels))
         for part in ("web", "db"):

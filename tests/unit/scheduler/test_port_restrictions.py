@@ -6,10 +6,9 @@ from dataclasses import replace
 import pytest
 from support.managers.scheduling.services import labelled
 
-from manager.cluster.compat_labels import check_changes
 from manager.cluster.networks import create_network
-from manager.cluster.service_spec import check_own_settings
-from manager.cluster.services import create_service, roll_back_service, update_service
+from manager.cluster.services import create_service, roll_back_service
+from manager.rpc.service_requests import apply_update
 from swarm import model
 from swarm.api import codec
 from swarm.errors import InvalidArgumentError
@@ -36,9 +35,7 @@ def spec(world):
 
 
 def update(world, spec):
-    service = world.store.view.services.require("web")
-    check_changes(check_own_settings, spec, service.spec)
-    world.call(lambda tx: update_service(tx, service, spec))
+    world.call(lambda tx: apply_update(tx, tx.services.require("web"), spec))
 
 
 @pytest.mark.parametrize(
@@ -68,6 +65,16 @@ def update(world, spec):
         (f"{CLIENTS}: 10.0.0.1", "", "is unknown"),
         (f'"{CLIENTS}', '10.0.0.1"', "is unknown"),
         ("Overswarm_client", "10.0.0.1", "is unknown"),
+        ("overswam.clients", "10.0.0.1", "did you mean overswarm.clients"),
+        ("com.overswarm.clients.80", "none", "did you mean overswarm.clients"),
+        ("overswarm.client", "office", "did you mean overswarm.clients"),
+        ("overswarm.whitelist", "office", "did you mean overswarm.clients"),
+        ("overswarm.firewall", "10.0.0.0/8", "did you mean overswarm.clients"),
+        ("overswam.publish", "127.0.0.1", "did you mean overswarm.publish"),
+        ("overswarm.egress", "none", "did you mean overswarm.outbound"),
+        ("overswarm.allowed", "web", "did you mean overswarm.allow"),
+        ("swarm.allow", "80 from web", "did you mean overswarm.allow"),
+        ("overswarm.policy", "strict", "is a label of a network"),
         (PUBLISH, '"10.0.0.1"', "remove the quotes"),
         (f"{PUBLISH}: 10.0.0.1", "", "is unknown"),
         ("overswarm.outbound", '"none"', "invalid rule"),
@@ -99,11 +106,17 @@ def test_a_quoted_restriction_among_the_container_labels_is_refused(world, spec,
         update(world, replace(spec, task=task))
 
 
-@pytest.mark.parametrize("value", ["acme", '"acme"', "Acme Inc., Initech", "250", "v1.2", "24/7"])
-def test_a_value_without_an_address_is_the_users_own(world, spec, value):
-    update(world, labelled(spec, {CLIENTS: value}))
-    (finding,) = Specs([codec.encode(labelled(spec, {CLIENTS: value}))]).of_service("web")
-    assert "has no effect" in str(finding)
+@pytest.mark.parametrize(
+    "value", ["office", '"acme"', "Acme Inc., Initech", "250", "v1.2", "24/7", "$5 plan"]
+)
+def test_a_value_without_an_address_is_refused_unless_it_is_stored(world, spec, value):
+    unclear = labelled(spec, {CLIENTS: value})
+    with pytest.raises(InvalidArgumentError, match="not an IP address"):
+        update(world, unclear)
+    world.call(lambda tx: tx.update(replace(tx.services.require("web"), spec=unclear)))
+    update(world, labelled(unclear, {"team": "shop"}))
+    (finding,) = Specs([codec.encode(unclear)]).of_service("web")
+    assert ("has no effect" in str(finding), finding.is_problem) == (True, True)
 
 
 @pytest.mark.parametrize(
@@ -114,12 +127,12 @@ def test_a_value_without_an_address_is_the_users_own(world, spec, value):
         ("overswarm.publisher", "buildx 0.17.1"),
         ("overswarm.client.version", "28.3.1"),
         ("overswarm.client.cache", "none"),
-        (CLIENTS, "sdk-1.2.3"),
-        (CLIENTS, "sdk 2.1.x"),
-        (CLIENTS, "$5 plan"),
+        ("dockerswarm.ingress", "true"),
+        ("swarm.cronjob.skip", "none"),
+        ("swarm.description", "copies from a to b"),
     ],
 )
-def test_dates_versions_and_prices_are_not_restrictions(world, spec, key, value):
+def test_dates_versions_and_other_tools_labels_are_not_restrictions(world, spec, key, value):
     update(world, labelled(spec, {key: value}))
     assert world.store.view.services.require("web").spec.annotations.labels[key] == value
 
@@ -131,7 +144,7 @@ def test_dates_versions_and_prices_are_not_restrictions(world, spec, key, value)
         ({}, {PUBLISH: "10.0.0.1"}, {PUBLISH: "10.0.0.1"}),
         ({DB: "10.0.0.0/8"}, {DB: "10.0.0.1"}, {DB: "10.0.0.1"}),
         ({DB: "10.0.0.1"}, {DB: "10.0.0.0/8, ::1"}, {DB: "10.0.0.1"}),
-        ({DB: "any"}, {RANGE: "none"}, {f"{CLIENTS}.80/tcp": "any", f"{DB}/tcp": "none"}),
+        ({DB: "any"}, {RANGE: "none"}, {RANGE: "none"}),
         ({DB: "none"}, {}, {DB: "none"}),
         ({DB: "any"}, {CLIENTS: "none"}, {CLIENTS: "none"}),
         ({}, {CLIENTS: "none", DB: "any"}, {CLIENTS: "none", f"{DB}/tcp": "any"}),
@@ -145,22 +158,18 @@ def test_an_automatic_rollback_opens_no_port(world, spec, previous, current, exp
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "text", "warns_about_edit"),
+    ("old", "text"),
     [
-        ({DB: "none"}, {}, "port 5432/tcp of service web is now open to all clients", True),
-        ({RANGE: "none"}, {}, "port 5432/tcp of service web is now open to all clients", True),
-        ({DB: "::1"}, {DB: "::1, ::2"}, "to more clients (::1, ::2)", False),
-        ({f"{PUBLISH}.80": "::1"}, {}, "port 80/tcp of service web is now open on all", True),
-        ({"overswarm.outbound": "none"}, {}, "has lost its rules", False),
+        ({DB: "none"}, "port 5432/tcp of service web is now open to all clients"),
+        ({RANGE: "none"}, "port 5432/tcp of service web is now open to all clients"),
+        ({f"{PUBLISH}.80": "::1"}, "port 80/tcp of service web is now open on all"),
     ],
 )
-def test_lifting_a_restriction_gets_a_warning(spec, old, new, text, warns_about_edit):
-    before = codec.encode(labelled(spec, old))
-    after = codec.encode(labelled(spec, new))
-    (warning,) = access_warnings(before, after, replaces_spec=True)
+def test_lifting_a_restriction_gets_a_warning(spec, old, text):
+    before, after = codec.encode(labelled(spec, old)), codec.encode(spec)
+    (warning,) = access_warnings(before, after)
     assert text in warning
-    assert any(access_warnings(before, after, replaces_spec=False)) == warns_about_edit
-    assert not any(access_warnings(after, before, replaces_spec=True))
+    assert not any(access_warnings(after, before))
 
 
 @pytest.mark.long

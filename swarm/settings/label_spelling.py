@@ -7,7 +7,9 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from swarm.settings.labels import SETTINGS, Label
+from swarm.settings.allowlists import CLIENTS
+from swarm.settings.label_intent import contains_address
+from swarm.settings.labels import SETTINGS, Label, Place
 from swarm.settings.policy import ALLOW, MODE, OUTBOUND, RULE_LIKE
 
 _FAMILY: Final = "overswarm"
@@ -16,17 +18,18 @@ _MAX_PREFIX: Final = 3  # leading words searched for "overswarm", as in com.exam
 _RESTRICTIONS: Final = {
     **dict.fromkeys(("outbound", "egress"), OUTBOUND),
     **dict.fromkeys(("allow", "deny", "block", "inbound", "ingress", "rules"), ALLOW),
-    **dict.fromkeys(("policy", "enforce"), MODE),
+    **dict.fromkeys(("policy", "policies", "enforce"), MODE),
+    **dict.fromkeys(("allowlist", "whitelist"), CLIENTS),
 }
 _SIMILARITY: Final = 0.8
+_TYPO: Final = 0.85  # "dockerswarm" is less similar to "overswarm"
 
 
 def meant_setting(key: str, value: str) -> Label | None:
     """Return the setting that a label names or resembles, or None."""
     if "swa" not in key.lower() and "over" not in key.lower():  # fast path for most labels
         return None
-    name, _, inline = key[:_MAX_KEY].partition(":")
-    words = re.findall("[a-z0-9]+", re.sub("over[-_. ]swarm", _FAMILY, name.lower()))
+    words, inline = _split(key)
     is_rule = bool(RULE_LIKE.search((value or inline).strip()))
     for position, word in enumerate(words[:-1][:_MAX_PREFIX]):
         rest = words[position + 1 :]
@@ -38,7 +41,37 @@ def meant_setting(key: str, value: str) -> Label | None:
                 return _with_key(_RESTRICTIONS[synonym])
             if is_rule:
                 return _with_key(_by_value(value or inline))
+            if position == 0 and contains_address(value or inline):
+                return _with_key(CLIENTS)
     return None
+
+
+def is_in_our_namespace(key: str, value: str) -> bool:
+    """Return whether a label that resembles a setting cannot be meant for another tool."""
+    words, _ = _split(key)
+    if any(_closest(word, [_FAMILY], _TYPO) for word in words[:_MAX_PREFIX]):
+        return True
+    return words[1:] in (["allow"], ["outbound"], ["policy"]) and bool(RULE_LIKE.search(value))
+
+
+def correction(key: str, value: str, meant: Label, place: Place | None) -> str:
+    """Return how to correct a label that resembles the setting ``meant``."""
+    name, colon, inline = key[:100].partition(":")
+    if colon and not value:
+        return f"in a list of labels, write {f'{name.strip()}={inline.strip()}'!r}"
+    where = f"is {meant.places[0].noun}: set it with {meant.places[0].how}"
+    if place is Place.CONTAINER and meant.places[0] is Place.SERVICE:
+        where = f"is {Place.SERVICE.noun}: use 'docker service create' instead"
+    if meant.matches(key):
+        return f"there is no such setting here; it {where}"
+    guess = f"there is no such setting; did you mean {meant.key}{meant.suffix}?"
+    return guess if place in meant.places else f"{guess} That {where}"
+
+
+def _split(key: str) -> tuple[list[str], str]:
+    """Return the words of a key, and a value that follows them after a colon."""
+    name, _, inline = key[:_MAX_KEY].partition(":")
+    return re.findall("[a-z0-9]+", re.sub("over[-_. ]swarm", _FAMILY, name.lower())), inline
 
 
 def _with_key(key: str) -> Label | None:
