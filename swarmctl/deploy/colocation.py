@@ -14,7 +14,11 @@ from swarmctl.deploy.ties import Tie
 
 def colocate(stack: Stack, cluster: ClusterState, ties: Sequence[Tie]) -> None:
     """Pin tied services to a common node where possible. Call this after placing their data."""
-    possible = {name: _possible_nodes(item, cluster) for name, item in stack.services.items()}
+    gathered = {item.name for tie in ties if tie.has_new_files(cluster) for item in tie.services}
+    possible = {
+        name: _possible_nodes(item, cluster, may_gather=name in gathered)
+        for name, item in stack.services.items()
+    }
     groups = {name: frozenset({name}) for name in stack.services}
     reasons: dict[str, str] = {}
     for tie in ties:
@@ -49,20 +53,24 @@ def _report_apart(stack: Stack, cluster: ClusterState, tie: Tie) -> None:
         stack.report.warn(problem)
 
 
-def _possible_nodes(service: StackService, cluster: ClusterState) -> set[str]:
-    """Return the nodes that could run all tasks of a service without leaving data behind."""
+def _possible_nodes(service: StackService, cluster: ClusterState, *, may_gather: bool) -> set[str]:
+    """Return the nodes that could run all tasks of a service without leaving data behind.
+
+    Replicas that merely happen to run on several nodes are brought together if ``may_gather``.
+    """
     spec = service.spec
     placement = spec.task.placement
     nodes = cluster.allowed_nodes(spec)
-    if len(nodes) > 1 and _is_spread(service, cluster):
+    is_scattered = spec.replicated.replicas > 1 and len(cluster.running_on(service.name)) > 1
+    if len(nodes) > 1 and (_is_spread(service) or (is_scattered and not may_gather)):
         return set()
     if service.data_nodes:
         nodes &= service.data_nodes
     return {key for key in nodes if has_platform(placement.SerializeToString(), cluster.nodes[key])}
 
 
-def _is_spread(service: StackService, cluster: ClusterState) -> bool:
-    """Return whether a service's replicas are meant to be on several nodes, or already are."""
+def _is_spread(service: StackService) -> bool:
+    """Return whether a service's replicas are meant to be on several nodes, or have data there."""
     spec = service.spec
     placement = spec.task.placement
     modes = {port.publish_mode for port in spec.endpoint.ports}
@@ -70,7 +78,6 @@ def _is_spread(service: StackService, cluster: ClusterState) -> bool:
         0 < placement.max_replicas < spec.replicated.replicas
         or bool(placement.preferences)
         or types_pb2.PUBLISH_MODE_HOST in modes
-        or len(cluster.running_on(service.name)) > 1
     )
     return len(service.data_nodes) > 1 or (spec.replicated.replicas > 1 and needs_several)
 

@@ -93,3 +93,14 @@ def test_a_new_host_path_is_not_shared_across_nodes(cluster, deployed):
     assert "a and b share /run/app, but" in error
     assert deploy(cluster, a=path | on("m2"), b=path | on("m2")).report.errors == []
     assert deploy(deployed(stack), a=path, b=path | on("m2")).report.errors == []
+
+
+def test_replicas_come_together_when_they_begin_to_share_files(cluster, deployed):
+    run = {"scale": 2, "volumes": [{"type": "volume", "source": "run", "target": "/run/app"}]}
+    for before, count in (({"scale": 2}, 1), (run, 2)):
+        stack = deploy(cluster, app=before)
+        running = deployed(stack)
+        running.tasks.extend(deployed(stack, "m2").tasks)
+        stack = deploy(running, app=run)
+        assert stack.report.errors == []
+        assert len(running.allowed_nodes(stack.services["shop_app"].spec)) == count
