@@ -30,6 +30,9 @@ PINNED_NODE: Final = "overswarm.pinned-node"
 It is empty if all constraints are the user's own.
 """
 
+IGNORED_KEYS: Final = "overswarm.ignored-keys"
+"""Service label that lists the Compose keys whose effect the service needs, but runs without."""
+
 DIRECTORY: Final = "overswarm.directory"
 """Label of a service or config that holds the directory of its project on the server."""
 

@@ -396,6 +396,9 @@ LABELS: Final = (
     _internal(
         compose.PINNED_NODE, "`swarm deploy` has added the constraint for this node", Place.SERVICE
     ),
+    _internal(
+        compose.IGNORED_KEYS, "the Compose keys that the service runs without", Place.SERVICE
+    ),
     _internal(compose.MAY_FINISH, "exit status 0 is a success, as under Compose", Place.SERVICE),
     _internal(
         "overswarm.job.literal-zero",

@@ -24,7 +24,14 @@ FOR_NEW_TASKS: Final = frozenset({_LABEL + compose.HEALTH, _LABEL + compose.CONT
 """The settings that neither replace tasks nor reach the running ones."""
 
 _DERIVED_LABELS: Final = frozenset(
-    {compose.MAY_FINISH, compose.FIRST_NODE, compose.PINNED_NODE, compose.DIRECTORY, FROM_FILE}
+    {
+        compose.MAY_FINISH,
+        compose.FIRST_NODE,
+        compose.PINNED_NODE,
+        compose.IGNORED_KEYS,
+        compose.DIRECTORY,
+        FROM_FILE,
+    }
 )
 """Labels that follow from the state of the cluster, and are no reason for an update."""
 

@@ -1,6 +1,7 @@
 """Refuses the Compose keys that cannot take effect, and without which a service works wrongly.
 
-A service that is deployed without their effect already may stay so.
+A service that is deployed without their effect already may stay so. Its spec shows no trace of
+them, so a label records them.
 """
 
 from __future__ import annotations
@@ -9,20 +10,27 @@ from collections import Counter
 from collections.abc import Iterator
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.settings.compose import IGNORED_KEYS
 from swarmctl.deploy.container import named_devices, split_entry
 from swarmctl.deploy.differences import link_targets
 from swarmctl.deploy.keys import needed_keys
 from swarmctl.deploy.model import ClusterState, Project, Report
+from swarmctl.deploy.specs import labels_of
 from swarmctl.text import listed
 
 
 def check_needed_keys(
     project: Project, key: str, spec: ServiceSpec, cluster: ClusterState, report: Report
 ) -> None:
-    """Refuse those keys of a new service."""
-    is_deployed = spec.annotations.name in cluster.services
-    for _, problem in _problems(project, key):
-        (report.warn if is_deployed else report.refuse)(problem)
+    """Refuse those of a service's keys that are new, and record the others in ``spec``."""
+    problems = dict(_problems(project, key))
+    deployed = cluster.services.get(spec.annotations.name)
+    recorded = labels_of(deployed.spec).get(IGNORED_KEYS) if deployed else ""
+    # A service from another client or an earlier release lacks the label, and may have any key.
+    known = list(problems) if recorded is None else recorded.split(",")
+    for name, problem in problems.items():
+        (report.warn if name in known else report.refuse)(problem)
+    labels_of(spec)[IGNORED_KEYS] = ",".join(sorted(problems))
 
 
 def _problems(project: Project, key: str) -> Iterator[tuple[str, str]]:

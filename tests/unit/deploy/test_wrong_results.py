@@ -2,7 +2,9 @@
 
 import pytest
 
+from swarm.settings.compose import IGNORED_KEYS
 from swarmctl.deploy.model import Project
+from swarmctl.deploy.plan import plan
 from swarmctl.deploy.translate import complete, translate
 
 GPU = {"discrete_resource_spec": {"kind": "GPU", "value": 1}}
@@ -49,10 +51,22 @@ def deploy(cluster, **services):
 def test_a_needed_key_is_refused_for_a_new_service_and_as_an_addition(
     cluster, deployed, settings, advice, followed
 ):
-    for state in (cluster,):
+    for state in (cluster, deployed(deploy(cluster, app={}))):
         (error,) = deploy(state, app=settings).report.errors
         assert advice in error
         assert deploy(state, app=followed).report.errors == []
+
+
+def test_a_service_of_an_earlier_release_keeps_its_keys_but_gains_none(cluster, deployed):
+    running = deployed(deploy(cluster, app={}))
+    del running.services["shop_app"].spec.annotations.labels[IGNORED_KEYS]
+    stack = deploy(running, app={"pid": "host"})
+    assert [step.action for step in plan(stack, running)] == ["keep"]
+    for state in (running, deployed(stack)):
+        report = deploy(state, app={"pid": "host"}).report
+        assert (report.errors, len(report.warnings)) == ([], 1)
+    (error,) = deploy(deployed(stack), app={"pid": "host", "uts": "host"}).report.errors
+    assert "uts cannot take effect" in error
 
 
 def test_keys_that_change_nothing_get_no_message(cluster):
