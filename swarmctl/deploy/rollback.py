@@ -78,9 +78,6 @@ def restore(
     check_restored(stack, cluster)
     if stack.skipped_jobs or any(local_data(entry.spec) for entry in content.services):
         stack.notes.append("data stays as it is: no volume is restored, and no migration is undone")
-    for name in stack.orphans(cluster):
-        for source in local_data(cluster.services[name].spec):
-            stack.report.warn(f"service {name} is removed, but its data in {source} stays")
     return stack
 
 

@@ -221,7 +221,7 @@ def test_a_renamed_service_gives_its_port_and_its_data_back_first(history):
     history.deploy(text % "new")
     history.change(volumes={"shop_db": {}})
     assert "remove service shop_new before shop_old" in history.plan()
-    assert "its data in shop_db stays" in history.plan()
+    assert "data stays as it is" in history.plan()
 
 
 @pytest.mark.parametrize("outcome", [GOOD, FAILED])
