@@ -73,9 +73,8 @@ def env_file(path: str) -> Iterator[str]:
             raise _invalid(f"{path}:{number}: the value of {name} contains a NUL character")
         for pattern, what in _SURPRISES:
             if re.search(pattern, line.partition("=")[2]):
-                click.echo(
-                    f"Warning: {path}:{number}: the value of {name} includes {what}", err=True
-                )
+                problem = f"{path}:{number}: the value of {name} includes {what}"
+                click.echo(f"Warning: {problem}: edit the line unless you mean that", err=True)
         entry = line if "=" in line else variable(name)
         if "=" in entry:
             yield entry

@@ -38,7 +38,8 @@ def test_what_a_shell_would_remove_is_kept_with_a_warning(tmp_path, capsys):
     lines = ['A="x"', "B=x ", "C=x # note", "D=x#y 'z'"]
     (tmp_path / "env").write_text("\n".join(lines))
     assert environment([str(tmp_path / "env")], []) == lines
-    assert [line.partition("env:")[2] for line in capsys.readouterr().err.splitlines()] == [
+    said = capsys.readouterr().err.replace(": edit the line unless you mean that", "")
+    assert [line.partition("env:")[2] for line in said.splitlines()] == [
         "1: the value of A includes its quotes",
         "2: the value of B includes the spaces at its end",
         "3: the value of C includes the text after '#'",
