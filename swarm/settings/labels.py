@@ -234,6 +234,13 @@ LABELS: Final = (
         values="`patient`, `strict`",
         meaning="checks the health of new tasks early; `patient` lets them take any time to pass",
     ),
+    Label(
+        key=compose.PRIVATE_FILES,
+        parse=parse_boolean,
+        change=Change.AT_ONCE,
+        values="boolean",
+        meaning="has `swarm deploy` keep the service's files as private as their sources",
+    ),
     _balancing(balancing.AFFINITY, "`client`, `none`", "sends each client to the same task"),
     _balancing(balancing.PREFER, "`local`, `none`", "prefers tasks on the client's node"),
     _balancing(balancing.WEIGHT, f"1 to {balancing.MAX_WEIGHT}", "a task's share of connections"),

@@ -11,6 +11,7 @@ from swarm.release import version
 from swarm.ssh.address import is_remote
 
 CALLS: Final = {
+    "compare_paths": "swarmctl.cli.deploy.mount_files:compare",
     "create_directories": "swarmctl.cli.deploy.mount_files:create",
     "doctor": "swarmctl.diagnose.host_report:report",
     "exposure": "swarmctl.cli.deploy.exposure:ask_daemon",

@@ -12,6 +12,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
   ``health``: the parts of a service's spec.
 - ``relative_paths``: what bind mounts mean if the project's files are not the server's. It uses
   ``trees``, ``carried_files`` and ``server_directory``.
+- ``private_files``: keeps secrets, configs and files that travel as private as their sources.
 - ``pull_policy``: whether an image comes from its registry, or from this node.
 - ``rebuilds``: whether a built image is the deployed one in all but its digest.
 - ``image_volumes``: lists the volumes that only an image declares, for Docker's nodes.

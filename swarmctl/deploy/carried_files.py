@@ -10,25 +10,49 @@ import hashlib
 import posixpath
 import re
 from collections.abc import Mapping, Sequence
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import FileTarget, SecretSpec, ServiceSpec
 from swarm.api.docker.swarmkit.types_pb2 import Annotations
 from swarm.contract import PROJECT_LABEL
-from swarm.docker.file_archive import ARCHIVE_MODE, Entry, is_archive, pack, serialize
+from swarm.docker.file_archive import ARCHIVE_MODE, Entry, Readers, is_archive, pack, serialize
 from swarm.docker.replica_volumes import normal_target
 from swarm.features import Feature
 from swarmctl.deploy.health import lacks
 from swarmctl.deploy.model import ClusterState, FileName, Project, Stack, StackService
+from swarmctl.deploy.private_files import Privacy
+from swarmctl.deploy.trees import Owner, Tree
 
 _STEM_LENGTH: Final = 44  # leaves room for the hash and the suffix in a name of 63 characters
 
 
-def archive_spec(
+class Archive(NamedTuple):
+    """The secrets that can hold the files of the relative path ``name``.
+
+    Attributes:
+        public: the one whose files all users can read.
+        private: the one with the files' own permissions, if some are private.
+        owner: as for a :class:`Tree`.
+    """
+
+    name: str
+    public: SecretSpec
+    private: SecretSpec | None
+    owner: Owner | None
+
+
+def archive_of(project: Project, cluster_id: str, name: str, tree: Tree) -> Archive:
+    spec = partial(_archive_spec, project, cluster_id, name)
+    public = [entry._replace(readers=Readers.ALL) for entry in tree.entries]
+    private = None if public == list(tree.entries) else spec(tree.entries)
+    return Archive(name, spec(public), private, tree.owner)
+
+
+def _archive_spec(
     project: Project, cluster_id: str, name: str, entries: Sequence[Entry]
 ) -> SecretSpec:
-    """Return the secret that holds the files of the relative path ``name``."""
     salt = f"{cluster_id}\0{project.name}".encode()
     # Names are visible, so a fast or unsalted hash would help to guess a password.
     digest = hashlib.scrypt(serialize(entries), salt=salt, n=2**14, r=8, p=1)
@@ -45,26 +69,40 @@ def carried_targets(spec: ServiceSpec) -> set[str]:
     return {secret.file.name for secret in secrets if is_archive(secret.file)}
 
 
+def carried_secret(spec: ServiceSpec, target: str) -> str:
+    """Return the name of the secret with the files at such a path, or an empty string."""
+    archives = (secret for secret in spec.task.container.secrets if is_archive(secret.file))
+    return next((secret.secret_name for secret in archives if secret.file.name == target), "")
+
+
 def carry(
-    project: Project, stack: Stack, cluster: ClusterState, archives: Mapping[str, SecretSpec]
+    project: Project, stack: Stack, cluster: ClusterState, archives: Mapping[str, Archive]
 ) -> None:
     """Replace the bind mounts of some relative paths with their archives.
 
     Call this once the services are placed, so that they run where they would with the mounts.
     """
-    for name, archive in archives.items():
-        stack.files[FileName("secret", name)] = archive
     for service in stack.services.values():
         for entry in project.services[service.key].get("volumes", ()):
             if entry["type"] == "bind" and entry["source"] in archives:
-                file = FileTarget(
-                    name=normal_target(entry["target"]), uid="0", gid="0", mode=ARCHIVE_MODE
-                )
-                secrets = service.spec.task.container.secrets
-                secrets.add(secret_name=archives[entry["source"]].annotations.name, file=file)
+                _add(stack, cluster, service, archives[entry["source"]], entry["target"])
         if carried_targets(service.spec):
             _remove_relative_mounts(service.spec)
             _check_nodes(stack, cluster, service)
+
+
+def _add(
+    stack: Stack, cluster: ClusterState, service: StackService, archive: Archive, target: str
+) -> None:
+    file = FileTarget(name=normal_target(target), uid="0", gid="0", mode=ARCHIVE_MODE)
+    privacy = Privacy(stack, cluster, service)
+    secret, key = archive.public, archive.name
+    if archive.private and privacy.applies_to(file.name, file):
+        secret, key = archive.private, f"{archive.name} (private)"
+        privacy.give_to(file.name, file, archive.owner)
+        privacy.require_nodes(archive.name, "make it a secret with a uid")
+    stack.files[FileName("secret", key)] = secret
+    service.spec.task.container.secrets.add(secret_name=secret.annotations.name, file=file)
 
 
 def _remove_relative_mounts(spec: ServiceSpec) -> None:

@@ -57,7 +57,7 @@ def describe_project(project: Project) -> Iterator[str]:
     if any(service.get("secrets") or service.get("configs") for service in services):
         yield (
             "secrets and configs are read-only copies; by default, root owns them and all can read"
-            " them"
+            " them, unless their files are private"
         )
     if any(service.get("ports") and service.get("networks") for service in services):
         yield "a published port needs a server that listens on all addresses, not on its own name"

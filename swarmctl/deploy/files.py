@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import stat
 from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final
 
@@ -71,21 +70,17 @@ def file_specs(project: Project, cluster_id: str, report: Report) -> dict[FileNa
 
 
 def add_files(
-    container: ContainerSpec,
-    project: Project,
-    service: Json,
-    specs: dict[FileName, FileSpec],
-    report: Report,
+    container: ContainerSpec, project: Project, service: Json, specs: dict[FileName, FileSpec]
 ) -> None:
     """Add a service's secrets and configs to its container, without their IDs."""
-    for name, file in _references(project, service, "secret", specs, report):
+    for name, file in _references(project, service, "secret", specs):
         container.secrets.append(SecretReference(secret_name=name, file=file))
-    for name, file in _references(project, service, "config", specs, report):
+    for name, file in _references(project, service, "config", specs):
         container.configs.append(ConfigReference(config_name=name, file=file))
 
 
 def _references(
-    project: Project, service: Json, kind: str, specs: dict[FileName, FileSpec], report: Report
+    project: Project, service: Json, kind: str, specs: dict[FileName, FileSpec]
 ) -> Iterator[tuple[str, FileTarget]]:
     for entry in service.get(f"{kind}s", ()):
         key = entry["source"]
@@ -99,25 +94,19 @@ def _references(
             name=target.removeprefix("/run/secrets/") if kind == "secret" else target,
             uid=entry.get("uid", "0"),
             gid=entry.get("gid", "0"),
-            mode=_mode(project, FileName(kind, key), entry, report),
+            mode=_mode(project, FileName(kind, key), entry),
         )
         yield name, file
 
 
-def _mode(project: Project, file: FileName, entry: Json, report: Report) -> int:
+def _mode(project: Project, file: FileName, entry: Json) -> int:
     """Return a file's mode in the container, which by default stays executable.
 
-    Compose also keeps a source file's owner and read permissions. That would lock out programs that
-    can read it now, if they do not run as its owner.
+    :mod:`swarmctl.deploy.private_files` decides later who may read it.
     """
     if "mode" in entry:
         return file_mode(entry["mode"])
     source = project.modes.get(file, _READABLE)
-    if not source & stat.S_IROTH:
-        report.warn(
-            f"every user in the container can read the {file.kind} {file.name}, although its file"
-            f" has the mode {source:04o}: set mode and uid in the service's {file.kind}s"
-        )
     return _READABLE | _EXECUTABLE if source & _EXECUTABLE else _READABLE
 
 

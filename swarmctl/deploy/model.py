@@ -20,6 +20,7 @@ from swarm.settings.kept_restrictions import Occasion
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.pins import pinned_node
 from swarmctl.deploy.specs import may_run_on, stack_of
+from swarmctl.deploy.trees import Owner
 from swarmctl.text import listed
 
 IMAGE_LABEL: Final = "com.docker.stack.image"
@@ -52,6 +53,7 @@ class Project:
         modes: the permissions of those that come from files.
         proxies: the variables that Compose adds to every container for the user's proxies.
         inactive: the keys of the services whose profiles are not active, if any is deployed.
+        owners: the owners of the files in ``modes``, except for the user's own on a laptop.
     """
 
     config: Json = field(repr=False)
@@ -60,6 +62,7 @@ class Project:
     modes: Mapping[FileName, int] = field(default_factory=dict)
     proxies: Mapping[str, str] = field(default_factory=dict, repr=False)
     inactive: Sequence[str] = ()
+    owners: Mapping[FileName, Owner] = field(default_factory=dict)
 
     @property
     def name(self) -> str:

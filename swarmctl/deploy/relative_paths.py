@@ -14,18 +14,18 @@ from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
-from swarm.api.docker.swarmkit.specs_pb2 import SecretSpec
 from swarm.docker.convert import Json
 from swarm.docker.file_archive import Entry
 from swarm.docker.replica_volumes import normal_target
-from swarmctl.deploy.carried_files import archive_spec, carried_targets, carry
+from swarmctl.deploy.carried_files import Archive, archive_of, carried_secret, carry
 from swarmctl.deploy.host_ties import host_path, host_paths
-from swarmctl.deploy.model import ClusterState, Project, Report, Stack
+from swarmctl.deploy.model import ClusterState, FileName, Project, Report, Stack
 from swarmctl.deploy.server_directory import (
     base_of,
     compose_directory,
     known_directory,
     label_services,
+    record_name,
 )
 from swarmctl.deploy.specs import mounts_of
 from swarmctl.deploy.trees import Found, Presence, Tree
@@ -81,7 +81,7 @@ class Sources:
 
     project: Project
     must_record: bool = False
-    archives: dict[str, SecretSpec] = field(default_factory=dict, repr=False)
+    archives: dict[str, Archive] = field(default_factory=dict, repr=False)
     notes: dict[str, list[str]] = field(default_factory=dict)
     report: Report = field(default_factory=Report)
 
@@ -102,9 +102,11 @@ class _Path:
     Attributes:
         mounted: the server's paths that deployed services have in its place.
         was_carried: whether a deployed service has files from its release in that place.
+        sent_at: when those were first sent, in the server's seconds since the epoch.
         on_server: its meaning on the server; empty without a directory there.
         earlier: its meaning there before this deployment.
         obstacle: why it does not travel; empty if it does.
+        remarks: what the plan also says about it if it stays on the server.
     """
 
     name: str
@@ -112,10 +114,12 @@ class _Path:
     tree: Tree = field(default_factory=Tree)
     mounted: set[str] = field(default_factory=set)
     was_carried: bool = False
+    sent_at: float = 0.0
     on_server: str = ""
     earlier: str = ""
     is_written: bool = False
     obstacle: str = ""
+    remarks: list[str] = field(default_factory=list)
 
 
 class Resolver:
@@ -142,7 +146,6 @@ class Resolver:
     def resolve(self, read: Callable[[str, bool], Tree], survey: Survey) -> Sources:
         """``read`` returns what is here, given a relative path and whether its files are needed."""
         paths = list(self._paths.values())
-        self._check_absolute()
         for path in paths:
             self._locate(path)
         writers = list(self._written_on_server())
@@ -151,13 +154,19 @@ class Resolver:
             path.obstacle = self._obstacle(path)
             path.tree = read(path.name, not path.obstacle)
             path.obstacle = path.obstacle or path.tree.obstacle
-        questions = self._questions()
+        absolute = [
+            source for name, source in self._absolute_paths() if read(name, False).has_content
+        ]
+        questions = dict.fromkeys(absolute) | self._questions()
         found = survey(questions) if questions else {}
+        for source in absolute:
+            self._check_absolute(source, found[source])
         sources = Sources(replace(self._project, directory=self._directory), report=self._report)
         sources.must_record = bool(self._directory and (paths or self._places.named))
         for path in paths:
-            if not path.obstacle and not path.was_carried and path.earlier:
-                self._check_hidden(path, found[path.earlier])
+            if not path.obstacle and path.earlier:
+                check = self._check_renewed if path.was_carried else self._check_hidden
+                check(path, found[path.earlier])
             if not path.obstacle:
                 self._send(path, sources)
             elif path.on_server:
@@ -173,29 +182,43 @@ class Resolver:
         if deployed is None:
             return
         target = normal_target(self._entry(use)["target"])
-        path.was_carried |= target in carried_targets(deployed.spec)
+        if name := carried_secret(deployed.spec, target):
+            path.was_carried = True
+            path.sent_at = max(path.sent_at, self._created_at(FileName("secret", name)))
         for mount in mounts_of(deployed.spec):
             if mount.target == target and (source := host_path(mount)):
                 path.mounted.add(source)
+
+    def _created_at(self, file: FileName) -> float:
+        stored = self._cluster.files.get(file)
+        return stored.meta.created_at.ToNanoseconds() / 1e9 if stored else 0.0
 
     def _entry(self, use: Use) -> Json:
         entry: Json = self._project.services[use.key]["volumes"][use.position]
         return entry
 
-    def _check_absolute(self) -> None:
-        """Warn of absolute paths that were probably meant to be this machine's."""
+    def _absolute_paths(self) -> Iterator[tuple[str, str]]:
+        """Yield the relative name and the source of new absolute mounts in the directory here."""
         own = PurePosixPath(self._project.directory)
         if not self._places.is_remote or str(own) in {self._directory, "/"}:
             return
         relative = {(use.key, use.position) for use in self._uses}
+        deployed = self._cluster.services.values()
+        mounted = {source for service in deployed for source in host_paths(service.spec)}
         for key, service in self._project.services.items():
             for position, entry in enumerate(service.get("volumes", ())):
-                is_absolute = entry["type"] == "bind" and (key, position) not in relative
-                if is_absolute and PurePosixPath(entry["source"]).is_relative_to(own):
-                    self._report.warn(
-                        f"service {key}: {entry['source']} is absolute, so it is the server's path,"
-                        " and may be empty: for the project's files, begin it with ./"
-                    )
+                if entry["type"] != "bind" or (key, position) in relative:
+                    continue
+                source = PurePosixPath(entry["source"])
+                if source.is_relative_to(own) and entry["source"] not in mounted:
+                    yield f"./{source.relative_to(own)}", entry["source"]
+
+    def _check_absolute(self, source: str, found: Found) -> None:
+        if found.presence is Presence.MISSING:
+            self._report.about(source).refuse(
+                "it is absolute, so it is the server's path, which does not exist: for the"
+                " project's files, begin it with ./"
+            )
 
     def _locate(self, path: _Path) -> None:
         mounted = min((source for source in path.mounted if base_of(source, path.name)), default="")
@@ -250,17 +273,17 @@ class Resolver:
             if path.obstacle or not path.was_carried:
                 for place in filter(None, (path.on_server, path.earlier, self._directory)):
                     questions.setdefault(place, None)
-            if not path.obstacle and not path.was_carried and path.earlier:
+            if not path.obstacle and path.earlier:
                 questions[path.earlier] = path.tree.entries
         return questions
 
     def _check_hidden(self, path: _Path, found: Found) -> None:
         """Keep files that begin to travel from hiding those that only the server has."""
         report = self._report.about(path.name)
-        if found.presence is Presence.UNKNOWN:
-            report.warn(
-                f"it replaces {path.earlier} on the server, which your login may not read: if the"
-                " service needs files from there, mount that absolute path"
+        if found.presence is Presence.UNKNOWN and (path.mounted or found.has_content):
+            report.refuse(
+                f"it would replace {path.earlier} on the server, which your login may not read:"
+                " deploy once as a user who may. To keep the server's files, mount that path"
             )
         elif found.extra and found.differs:
             report.refuse(
@@ -269,23 +292,21 @@ class Resolver:
             )
         elif found.extra:
             path.obstacle = f"only the server has {found.extra}"
-            report.warn(f"it does not travel with the release, because {path.obstacle}")
-        elif found.differs:
-            report.warn(
-                f"it differs from {path.earlier} on the server, which is no longer mounted: if"
-                " that is the right one, such as a renewed certificate, mount that absolute path"
-            )
+        elif found.difference:
+            # A copy that has rested since laptops took over is outdated, as after ``down``.
+            rested = 0 if path.mounted else self._created_at(record_name(self._project.name))
+            if found.difference.changed_at >= rested:
+                _refuse_replacing(report, path, f"{found.difference.path} on the server differs")
+
+    def _check_renewed(self, path: _Path, found: Found) -> None:
+        """Keep files that travel from outdating a change on the server, such as a renewal."""
+        if found.difference and 0 < path.sent_at < found.difference.changed_at:
+            problem = f"{found.difference.path} has changed on the server since it was sent"
+            _refuse_replacing(self._report.about(path.name), path, problem)
 
     def _send(self, path: _Path, sources: Sources) -> None:
         tree = path.tree
-        sources.archives[path.name] = archive_spec(
-            self._project, self._cluster.id, path.name, tree.entries
-        )
-        if tree.is_private:
-            self._report.about(path.name).warn(
-                "every user in the container can read it, although not everyone can here: to"
-                " restrict a file, make it a secret with mode and uid"
-            )
+        sources.archives[path.name] = archive_of(self._project, self._cluster.id, path.name, tree)
         note = f"{path.name} travels with the release"
         if tree.left_out:
             note += f", without {listed(tree.left_out)}"
@@ -304,7 +325,7 @@ class Resolver:
                 volume = self._project.config["volumes"][entry["source"]]
                 volume["driver_opts"]["device"] = path.on_server
             note = f"{path.name} is {path.on_server} on the server: {path.obstacle}"
-            sources.notes.setdefault(use.key, []).append(note)
+            sources.notes.setdefault(use.key, []).append("; ".join((note, *path.remarks)))
 
     def _check_source(self, path: _Path, found: Mapping[str, Found]) -> None:
         """Keep a path on the server from being an empty directory in place of somebody's files."""
@@ -319,10 +340,8 @@ class Resolver:
         if now.presence is Presence.MISSING:
             self._check_missing(path)
         elif now.presence is Presence.UNKNOWN:
-            if path.on_server not in path.mounted:
-                report.warn(
-                    f"your login may not look at {where}: if it is missing, it starts empty"
-                )
+            if path.on_server not in path.mounted and path.tree.has_content:
+                report.refuse(_unseen(path))
         elif now.is_directory and path.tree.is_file:
             report.refuse(f"it is a file, but {where} is a directory: replace that with the file")
         elif path.was_carried and not now.has_content and not path.is_written:
@@ -332,18 +351,25 @@ class Resolver:
                 f"it no longer travels, because {path.obstacle}, and the server's copy may be out"
                 f" of date: build it into the image, or copy it there and mount {path.on_server}"
             )
-        elif path.was_carried or (path.tree.obstacle and path.tree.has_content):
-            report.warn(f"{where} is mounted instead, because {path.obstacle}")
         elif path.tree.has_content and not now.has_content and not path.mounted:
-            report.warn(f"{where} is empty, and the files here are not copied to it")
+            if path.tree.obstacle and not path.is_written:
+                report.refuse(f"{where} is empty, and yours {_not_sent(path)}")
+            path.remarks.append("it is empty there")
+        elif path.was_carried or (path.tree.obstacle and path.tree.has_content):
+            report.warn(
+                f"{where} is mounted instead, because {path.obstacle}: copy your changes there"
+            )
 
     def _may_move(self, path: _Path, old: Found, new: Found) -> bool:
         if not old.has_content and old.presence is not Presence.UNKNOWN:
             return True
         report = self._report.about(path.name)
-        if new.has_content or new.presence is Presence.UNKNOWN:
-            report.warn(f"it is now {path.on_server} on the server; {path.earlier} is left behind")
+        if new.has_content:
+            path.remarks.append(f"{path.earlier} is left behind")
             return True
+        if new.presence is Presence.UNKNOWN:
+            report.refuse(_unseen(path))
+            return False
         report.refuse(
             f"its data on the server is in {path.earlier}, and {path.on_server} has none: stop the"
             f" project and move the data, or name the present directory with {OPTION}"
@@ -357,15 +383,11 @@ class Resolver:
         entries = list(map(self._entry, path.uses))
         is_created = all(entry.get("bind", {}).get("create_host_path") for entry in entries)
         if path.tree.has_content:
-            other = "add :ro if the service only reads it"
-            if not path.is_written:
-                other = "build it into the image"
-            report.refuse(
-                f"{problem}, and is not sent because {path.obstacle}: copy it there with scp or"
-                f" rsync, or {other}" + ("" if path.tree.is_file else f". To start empty, {create}")
-            )
+            is_needed = path.tree.is_file or (path.tree.obstacle and not path.is_written)
+            empty = "" if is_needed else f". To start empty, {create}"
+            report.refuse(f"{problem}, and {_not_sent(path)}{empty}")
         elif is_created and (path.is_written or path.tree.exists) and not path.was_carried:
-            report.warn(f"{problem}, so it starts as an empty directory")
+            path.remarks.append("it starts as an empty directory")
         else:
             report.refuse(f"{problem}, and it has no content here: add the files, or {create}")
 
@@ -395,6 +417,25 @@ class Resolver:
                 f"{path.obstacle}, so it must be on the server, where the project has no directory"
                 f" yet: {advice}"
             )
+
+
+def _refuse_replacing(report: Report, path: _Path, problem: str) -> None:
+    report.refuse(
+        f"{problem}, and may be newer than yours: copy the right one over the other. If it changes"
+        f" there, as a renewed certificate does, mount {path.earlier} instead"
+    )
+
+
+def _unseen(path: _Path) -> str:
+    return (
+        f"your login may not look at {path.on_server} on the server, which may lack its files:"
+        " deploy once as a user who may, or mount that absolute path"
+    )
+
+
+def _not_sent(path: _Path) -> str:
+    other = "add :ro if the service only reads it" if path.is_written else "build it into the image"
+    return f"is not sent because {path.obstacle}: copy it there with scp or rsync, or {other}"
 
 
 def _join(directory: str, name: str) -> str:

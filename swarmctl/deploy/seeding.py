@@ -22,12 +22,13 @@ class Seed(NamedTuple):
     service: StackService
     mount: Mount
 
-    def warning(self, reason: str) -> str:
-        """Return the warning for the case that the deployment cannot fill the volume."""
+    def refusal(self, reason: str) -> str:
+        """Return the error for the case that the deployment cannot fill the volume."""
         return (
             f"volume {self.mount.source}: {reason}, so it gets the files and the owner that the"
             f" image of {self.service.key} has at {self.mount.target} only if no other service"
-            " writes to it first: if they are needed, let that service copy them"
+            " writes to it first: set volume.nocopy for that mount, and let the service copy them"
+            " if they are needed"
         )
 
 
@@ -40,16 +41,16 @@ def seeds(stack: Stack, cluster: ClusterState) -> list[Seed]:
     return found
 
 
-def warn_of_unseeded(stack: Stack, cluster: ClusterState) -> None:
-    """Warn of new volumes on other nodes, if a service's dependency writes to them first."""
+def refuse_unseeded(stack: Stack, cluster: ClusterState) -> None:
+    """Refuse new volumes on other nodes, if a service's dependency writes to them first."""
     for users in _shared_volumes(stack, cluster):
         if _is_here(users, cluster) or cluster.holders(users[0].mount.source):
             continue
-        for user in users:
+        for user in (user for user in users if not _is_deployed(user, cluster)):
             earlier = _all_dependencies(stack, user.service)
             writers = [other for other in users if not other.mount.read_only]
             if any(other.service.name in earlier and _keeps_out(other, user) for other in writers):
-                stack.report.warn(user.warning("it may be created on another node than this one"))
+                stack.report.refuse(user.refusal("it may be created on another node than this one"))
 
 
 def _shared_volumes(stack: Stack, cluster: ClusterState) -> Iterator[list[Seed]]:

@@ -46,10 +46,11 @@ from swarmctl.deploy.networks import (
 )
 from swarmctl.deploy.placement import place, release_empty_slots, start_new_data_here
 from swarmctl.deploy.ports import published_ports
+from swarmctl.deploy.private_files import keep_private
 from swarmctl.deploy.resources import pids_limit, resources
 from swarmctl.deploy.restarts import adapt_restarts
 from swarmctl.deploy.restrictions import plan_restrictions
-from swarmctl.deploy.seeding import warn_of_unseeded
+from swarmctl.deploy.seeding import refuse_unseeded
 from swarmctl.deploy.specs import is_job, labels_of, mode_of
 from swarmctl.deploy.ties import find_ties, report_engine_clients
 from swarmctl.deploy.values import choice
@@ -101,6 +102,7 @@ def translate(project: Project, cluster: ClusterState, *, prune: bool = False) -
     ties = find_ties(project, stack, cluster)
     place(project, stack, cluster)
     colocate(stack, cluster, ties)
+    keep_private(project, stack, cluster)
     check_conflicts(project, stack, cluster)
     return stack
 
@@ -113,7 +115,7 @@ def complete(
     ``with_checks`` has the keys of the services whose image has a health check.
     """
     start_new_data_here(project, stack, cluster)
-    warn_of_unseeded(stack, cluster)
+    refuse_unseeded(stack, cluster)
     for service in stack.services.values():
         release_empty_slots(cluster, service)
         adapt_restarts(project, service, cluster)
@@ -170,7 +172,7 @@ def _service_spec(
     container = container_spec(project, key, report)
     container.mounts.extend(mounts(project, key, report))
     container.pids_limit = pids_limit(service)
-    add_files(container, project, service, files, report)
+    add_files(container, project, service, files)
     logging = service.get("logging", {})
     log_driver = Driver(name=logging.get("driver"), options=logging.get("options"))
     task = TaskSpec(

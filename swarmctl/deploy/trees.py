@@ -5,8 +5,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import NamedTuple
 
 from swarm.docker.file_archive import Entry
+
+
+class Owner(NamedTuple):
+    """The IDs of a file's user and group."""
+
+    uid: int
+    gid: int
+
+
+class Difference(NamedTuple):
+    """A file that both machines have with different contents, and when the server's has changed."""
+
+    path: str
+    changed_at: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -17,7 +32,7 @@ class Tree:
         has_content: whether it is a file, or holds more than placeholders such as ``.gitkeep``.
         entries: its files, if they were asked for and can travel.
         obstacle: why they cannot.
-        is_private: whether other users may not read one of them.
+        owner: that of the first private one which does not belong to whoever deploys.
         left_out: the names that were skipped, because they differ between two checkouts.
     """
 
@@ -26,7 +41,7 @@ class Tree:
     has_content: bool = False
     entries: Sequence[Entry] = field(default=(), repr=False)
     obstacle: str = ""
-    is_private: bool = False
+    owner: Owner | None = None
     left_out: frozenset[str] = frozenset()
 
 
@@ -46,6 +61,7 @@ class Found:
         has_content: as for a :class:`Tree`.
         extra: a file in it that the user's copy lacks, if they were compared.
         differs: whether that copy has a file that the server lacks, or has with other content.
+        difference: the latest of the files with other content.
     """
 
     presence: Presence
@@ -53,3 +69,4 @@ class Found:
     has_content: bool = False
     extra: str = ""
     differs: bool = False
+    difference: Difference | None = None

@@ -23,6 +23,7 @@ from swarm.errors import HostError, InvalidArgumentError
 from swarm.ssh.address import is_remote
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy import compat_compose
+from swarmctl.cli.deploy.mount_files import is_own
 from swarmctl.cli.deploy.proxies import proxy_variables
 from swarmctl.cli.deploy.replaced_env import refuse_readers
 from swarmctl.cli.deploy.selection import Selection
@@ -31,6 +32,7 @@ from swarmctl.cli.printing.output import print_warning
 from swarmctl.deploy.container import seccomp_file
 from swarmctl.deploy.files import KINDS, MAX_BYTES
 from swarmctl.deploy.model import FileName, Project
+from swarmctl.deploy.trees import Owner
 from swarmctl.docker_snap import snap_problem
 
 MIN_VERSION: Final = (2, 24)
@@ -73,17 +75,21 @@ class Compose:
             refuse_readers(self._selection, replaced, config, self._service_env_files())
         contents = {}
         modes = {}
+        owners = {}
         for service in (config.get("services") or {}).values():
             for path in filter(None, map(seccomp_file, service.get("security_opt", ()))):
                 contents[FileName("seccomp", path)], _ = _read_file(Path(directory, path))
         for file in _mounted_files(config):
             definition = config[f"{file.kind}s"][file.name]
             if "file" in definition:
-                contents[file], modes[file] = _read_file(Path(definition["file"]))
+                contents[file], status = _read_file(Path(definition["file"]))
+                modes[file] = stat.S_IMODE(status.st_mode)
+                if not (is_remote(self._host) and is_own(status)):
+                    owners[file] = Owner(status.st_uid, status.st_gid)
             else:
                 contents[file] = self._content(definition)
         proxies = proxy_variables(is_remote=is_remote(self._host))
-        return Project(config, directory, contents, modes, proxies)
+        return Project(config, directory, contents, modes, proxies, owners=owners)
 
     def outline(self, *, all_profiles: bool = False) -> Json:
         """Return the project's names and structure. That needs no service's ``env_file``."""
@@ -320,12 +326,11 @@ def _mounted_files(config: Json) -> list[FileName]:
     ]
 
 
-def _read_file(path: Path) -> tuple[bytes, int]:
-    """Return a file's content, as far as it shows whether the file is too large, and its mode."""
+def _read_file(path: Path) -> tuple[bytes, os.stat_result]:
+    """Return a file's content, as far as it shows whether that is too large, and its status."""
     try:
         with path.open("rb") as file:
-            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            return file.read(max(MAX_BYTES.values())), mode
+            return file.read(max(MAX_BYTES.values())), os.fstat(file.fileno())
     except OSError as error:
         raise InvalidArgumentError(
             f"cannot read the file {path}, which the project needs: {error.strerror}"

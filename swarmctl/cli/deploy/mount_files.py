@@ -1,4 +1,7 @@
-"""Reads the sources of bind mounts. :func:`survey` and :func:`create` run on the server."""
+"""Reads the sources of bind mounts.
+
+:func:`survey`, :func:`compare` and :func:`create` run on the server.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +15,18 @@ from pathlib import Path
 from typing import Final
 
 from swarm.docker.convert import Json
-from swarm.docker.file_archive import MAX_ENTRIES, MAX_UNPACKED, Entry, Kind, pack, serialize
+from swarm.docker.file_archive import (
+    MAX_ENTRIES,
+    MAX_UNPACKED,
+    Entry,
+    Kind,
+    Readers,
+    pack,
+    serialize,
+)
 from swarm.util.files import public_directory
 from swarmctl.deploy.files import MAX_BYTES
-from swarmctl.deploy.trees import Found, Presence, Tree
+from swarmctl.deploy.trees import Difference, Found, Owner, Presence, Tree
 
 _LEFT_OUT: Final = frozenset({".git", ".DS_Store"})
 _PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore"})
@@ -42,6 +53,11 @@ def read_tree(path: Path, *, with_entries: bool) -> Tree:
         return Tree(exists=True, has_content=True, obstacle=obstacle)
 
 
+def is_own(status: os.stat_result) -> bool:
+    """Return whether a file has this user's IDs, which mean nothing on another machine."""
+    return status.st_uid == os.getuid() and status.st_gid in {os.getgid(), *os.getgroups()}
+
+
 def digests(entries: Iterable[Entry]) -> dict[str, str]:
     """Return what :func:`survey` needs to compare some files with the server's."""
     return {entry.name: hashlib.sha256(entry.data).hexdigest() for entry in entries}
@@ -49,7 +65,18 @@ def digests(entries: Iterable[Entry]) -> dict[str, str]:
 
 def survey(_host: str | None, paths: Mapping[str, Mapping[str, str] | None]) -> Json:
     """Return the fields of a :class:`Found` for each path, given the digests to compare it with."""
-    return {path: asdict(_look(Path(path), theirs)) for path, theirs in paths.items()}
+    answer = {path: asdict(_look(Path(path), theirs)) for path, theirs in paths.items()}
+    for fields in answer.values():
+        del fields["difference"]  # Compatibility with 0.13: its clients accept no further field.
+    return answer
+
+
+def compare(_host: str | None, paths: Mapping[str, Mapping[str, str]]) -> Json:
+    """Return the latest :class:`Difference` from the given digests for each path, or None."""
+    return {
+        path: max(_differences(Path(path), theirs), key=lambda it: it.changed_at, default=None)
+        for path, theirs in paths.items()
+    }
 
 
 def create(_host: str | None, directories: Sequence[str]) -> None:
@@ -63,7 +90,7 @@ def _with_entries(tree: Tree, root: Path) -> Tree:
     entries = []
     left_out: set[str] = set()
     size = 0
-    is_private = False
+    owner = None
     for name, mode in _walk(root, left_out):
         if not (stat.S_ISDIR(mode) or stat.S_ISREG(mode) or stat.S_ISLNK(mode)):
             return replace(tree, obstacle=f"{root / name} is a socket, pipe or device")
@@ -71,10 +98,12 @@ def _with_entries(tree: Tree, root: Path) -> Tree:
         size += len(entries[-1].data)
         if size > MAX_UNPACKED or len(entries) > MAX_ENTRIES:
             return replace(tree, obstacle=_TOO_LARGE)
-        is_private |= not mode & stat.S_IROTH and not stat.S_ISLNK(mode)
+        is_private = entries[-1].readers is not Readers.ALL
+        if is_private and not is_own(status := (root / name).stat()):
+            owner = owner or Owner(status.st_uid, status.st_gid)
     if len(serialize(entries)) > MAX_UNPACKED or len(pack(entries)) >= MAX_BYTES["secret"]:
         return replace(tree, obstacle=_TOO_LARGE)
-    return replace(tree, entries=entries, is_private=is_private, left_out=frozenset(left_out))
+    return replace(tree, entries=entries, owner=owner, left_out=frozenset(left_out))
 
 
 def _walk(root: Path, left_out: set[str] | None = None) -> Iterator[tuple[str, int]]:
@@ -96,11 +125,14 @@ def _entry(root: Path, name: str, mode: int) -> Entry:
     if stat.S_ISLNK(mode):
         target = os.readlink(bytes(root / name))  # noqa: PTH115 - Path would normalise it
         return Entry(name, Kind.LINK, target)
+    readers = Readers.ALL
+    if not mode & stat.S_IROTH:
+        readers = Readers.GROUP if mode & stat.S_IRGRP else Readers.NONE
     if not stat.S_ISREG(mode):
-        return Entry(name, Kind.DIRECTORY)
+        return Entry(name, Kind.DIRECTORY, readers=readers)
     with (root / name).open("rb") as file:
         data = file.read(MAX_UNPACKED + 1)
-    return Entry(name, Kind.PROGRAM if mode & stat.S_IXUSR else Kind.FILE, data)
+    return Entry(name, Kind.PROGRAM if mode & stat.S_IXUSR else Kind.FILE, data, readers)
 
 
 def _has_content(root: Path) -> bool:
@@ -126,6 +158,16 @@ def _look(root: Path, theirs: Mapping[str, str] | None) -> Found:
     except OSError:  # such as a database's directory, which only its own user may read
         presence = Presence.UNKNOWN if theirs else Presence.PRESENT
         return Found(presence=presence, is_directory=is_directory, has_content=True)
+
+
+def _differences(root: Path, theirs: Mapping[str, str]) -> Iterator[Difference]:
+    for name, digest in theirs.items():
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            status = (root / name).stat(follow_symlinks=not name)
+            with contextlib.suppress(PermissionError):  # What cannot be read may differ.
+                if digests([_entry(root, name, status.st_mode)])[name] == digest:
+                    continue
+            yield Difference(str(root / name), status.st_mtime)
 
 
 def _compared(found: Found, root: Path, theirs: Mapping[str, str]) -> Found:

@@ -7,13 +7,14 @@ import os
 import posixpath
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from swarm.docker.convert import Json, to_json
 from swarm.docker.file_archive import Entry
-from swarm.errors import InvalidArgumentError
+from swarm.errors import InvalidArgumentError, UnimplementedError
 from swarm.ssh.session import session_of
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.deploy.compose import Compose
@@ -27,7 +28,7 @@ from swarmctl.deploy.server_directory import (
     recorded_directory,
     was_deployed_from_elsewhere,
 )
-from swarmctl.deploy.trees import Found, Presence, Tree
+from swarmctl.deploy.trees import Difference, Found, Presence, Tree
 
 _TEXT_KEYS: Final = ("command", "entrypoint", "environment", "labels", "working_dir", "deploy")
 
@@ -137,4 +138,11 @@ def _survey(host: str | None, paths: Mapping[str, Sequence[Entry] | None]) -> di
     found = {}
     for name, fields in call_host(host, "survey_paths", paths=question).items():
         found[name] = Found(**fields | {"presence": Presence(fields["presence"])})
+    differing = {name: question[name] for name in found if found[name].differs}
+    try:
+        latest = call_host(host, "compare_paths", paths=differing) if differing else {}
+    except UnimplementedError:  # Compatibility with 0.13: its servers name no file and no time.
+        latest = {name: (name, 0) for name in differing}
+    for name, fields in latest.items():
+        found[name] = replace(found[name], difference=fields and Difference(*fields))
     return found

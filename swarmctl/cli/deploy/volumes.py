@@ -7,20 +7,23 @@ from collections.abc import Callable, Iterable
 from swarm.docker.convert import to_json
 from swarm.errors import PreconditionError, SwarmError
 from swarmctl.cli.api import Api, path
-from swarmctl.cli.printing.output import print_warning
 from swarmctl.deploy.seeding import Seed
 
 
 def seed_volumes(api: Api, seeds: Iterable[Seed], local_image: Callable[[str], str]) -> None:
-    """Create and remove a container for each seed, without starting it. Warn if that fails.
+    """Create and remove a container for each seed, without starting it.
 
     ``local_image`` returns the name of a service's image in this node's engine, given its key.
+
+    Raises:
+        PreconditionError: a volume cannot be filled.
     """
     for seed in seeds:
         try:
             _seed(api, seed, local_image(seed.service.key))
         except SwarmError as error:
-            print_warning(seed.warning(f"it cannot be filled in advance ({error})"))
+            reason = f"it cannot be filled in advance ({error})"
+            raise PreconditionError(seed.refusal(reason)) from error
 
 
 def _seed(api: Api, seed: Seed, image: str) -> None:

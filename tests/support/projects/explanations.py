@@ -27,7 +27,8 @@ _SENTENCES = (
     (r"mode /(?:conf|run/secrets/).*", "444|555", "all can read them"),
     # Compose keeps the container, and so the old file, when a config's inline content changes.
     (r"content /conf.*", "second", "restart .* changes .*configs"),
-    (r"content /(?:conf|run/secrets/).*", "first|second", "every user in the container can read"),
+    # The service's user gets a private file that it could not read.
+    (r"(?:owner|content) /(?:conf|run/secrets/).*", r"\d+:0|first|second", "is private, like its"),
     (
         r"(?:owner|mode|content) /(?:conf|run/secrets/).*",
         "1000:50|440|unreadable",

@@ -15,11 +15,12 @@ import pytest
 from swarm.api.docker.swarmkit.objects_pb2 import Config, Secret
 from swarm.api.overswarm.v1.releases_pb2 import Release, ReleaseContent
 from swarm.docker import file_archive
-from swarm.docker.file_archive import Entry, Kind, unpack
+from swarm.docker.file_archive import Entry, Kind, Readers, unpack
+from swarm.docker.file_targets import FOR_USER
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL
 from swarm.model import EngineDescription, NodeDescription
-from swarm.settings.compose import DIRECTORY
+from swarm.settings.compose import DIRECTORY, PRIVATE_FILES
 from swarmctl.cli.deploy import mount_files, sources
 from swarmctl.cli.deploy.compose import Compose
 from swarmctl.cli.deploy.selection import Selection
@@ -34,6 +35,7 @@ from swarmctl.deploy.rollback import restore
 from swarmctl.deploy.rollback_data import keep_secrets
 from swarmctl.deploy.server_directory import record_name, record_spec
 from swarmctl.deploy.translate import translate
+from swarmctl.deploy.trees import Found, Presence
 
 pytestmark = pytest.mark.long
 
@@ -60,13 +62,13 @@ def compose_in(directory):
     return Compose(selection, f"unix://{directory}/no-engine.sock")
 
 
-def from_laptop(directory, cluster, named="", home="/home/deploy"):
+def from_laptop(directory, cluster, named="", home="/home/deploy", survey=None):
     compose = compose_in(directory)
     project = compose.read()
     uses = sources.find_uses(compose, project, Report())
     resolver = Resolver(project, uses, cluster, Places(True, str(home), str(named)))
     read = partial(sources._read, project.directory)
-    return stack_of(resolver.resolve(read, partial(sources._survey, None)), cluster)
+    return stack_of(resolver.resolve(read, survey or partial(sources._survey, None)), cluster)
 
 
 def on_manager(directory, cluster, named=""):
@@ -101,6 +103,10 @@ def errors(stack):
 
 def warnings(stack):
     return "\n".join(stack.report.warnings)
+
+
+def notes(stack):
+    return "\n".join(stack.services["shop_web"].notes)
 
 
 def remembering(cluster, directory):
@@ -167,13 +173,30 @@ def test_the_same_files_are_the_same_release_from_everywhere(tmp_path, cluster, 
     assert "./conf travels with the release, without .git" in service.notes
     assert "alice" not in str(service.spec)
     running = deployed(first)
-    other = clone("bob", 0o077)
+    other = clone("bob", 0o002)
     second = from_laptop(other, running)
     assert actions(second, running) == ["keep"]
-    assert "every user in the container can read it" in warnings(second)
     assert actions(on_manager(other, running), running) == ["keep"]
     write(other, {"conf/a": "b"})
     assert actions(from_laptop(other, running), running) == ["restart changes files at /etc/conf"]
+
+
+def test_private_files_stay_private(laptop, cluster, deployed):
+    checkout(laptop, CONF, files={"conf/key": "", "conf/open": "", "conf/team": ""})
+    running = deployed(from_laptop(laptop, cluster))
+    (laptop / "conf/key").chmod(0o600)
+    (laptop / "conf/team").chmod(0o640)
+    stack = from_laptop(laptop, running)
+    (entries,) = carried(stack).values()
+    assert [entry.readers for entry in entries[1:]] == [Readers.NONE, Readers.ALL, Readers.GROUP]
+    (secret,) = stack.services["shop_web"].spec.task.container.secrets
+    assert (secret.file.mode, secret.file.uid) == (file_archive.ARCHIVE_MODE | FOR_USER, "0")
+    assert actions(stack, running) == ["restart changes files at /etc/conf"]
+
+    del running.services["shop_web"].spec.annotations.labels[PRIVATE_FILES]  # as from 0.13.0
+    assert actions(from_laptop(laptop, running), running) == ["keep"]
+    checkout(laptop, web={"volumes": [CONF], "deploy": {"labels": {PRIVATE_FILES: "true"}}})
+    assert carried(from_laptop(laptop, running)) == carried(stack)
 
 
 def test_a_rollback_restores_the_files_of_its_release(laptop, cluster, deployed):
@@ -197,6 +220,10 @@ def test_a_node_that_cannot_unpack_files_is_named(laptop, cluster):
     checkout(laptop, CONF, files={"conf": "a"})
     stack = from_laptop(laptop, dataclasses.replace(cluster, nodes=nodes))
     assert "m1 (Docker or an older release) cannot mount" in errors(stack)
+    assert "is private" not in errors(stack)
+    (laptop / "conf").chmod(0o600)
+    stack = from_laptop(laptop, dataclasses.replace(cluster, nodes=nodes))
+    assert "./conf is private, and m1 (Docker" in errors(stack)
 
 
 @pytest.mark.parametrize(
@@ -231,7 +258,7 @@ def test_data_needs_a_directory_which_is_then_remembered(laptop, server, cluster
     assert "--server-directory '/a b'" in errors(from_laptop(laptop, plain))
     stack = from_laptop(laptop, cluster, server)
     assert mounted(stack) == [f"{server}/data"]
-    assert "starts as an empty directory" in warnings(stack)
+    assert "starts as an empty directory" in notes(stack)
     after_down = remembering(cluster, server)
     assert mounted(from_laptop(laptop, after_down)) == [f"{server}/data"]
     assert mounted(on_manager(laptop, after_down)) == [f"{server}/data"]
@@ -249,9 +276,12 @@ def test_a_path_with_content_never_becomes_an_empty_directory(laptop, server, cl
     assert "is a directory" in third
     checkout(laptop, "./a:/a")
     (server / "a").mkdir()
-    assert "is empty, and the files here are not copied" in warnings(
-        from_laptop(laptop, cluster, server)
-    )
+    stack = from_laptop(laptop, cluster, server)
+    assert (mounted(stack), "it is empty there" in notes(stack)) == ([f"{server}/a"], True)
+    large = {"a/photo": random.Random(1).randbytes(600 * 1024)}
+    checkout(laptop, "./a:/a:ro", files=large)
+    assert "is empty, and yours is not sent" in errors(from_laptop(laptop, cluster, server))
+    assert mounted(from_laptop(laptop, cluster, write(server, large))) == [f"{server}/a"]
 
 
 def test_files_that_only_another_laptop_has_are_not_lost(laptop, server, cluster, deployed):
@@ -267,10 +297,10 @@ def test_files_that_only_another_laptop_has_are_not_lost(laptop, server, cluster
 def test_files_that_outgrow_the_limit_do_not_return_to_an_old_copy(
     laptop, server, cluster, deployed
 ):
-    checkout(server, CONF, files={"conf/a": "old"})
     running = deployed(
         from_laptop(checkout(laptop, CONF, files={"conf/a": "new"}), cluster, server)
     )
+    checkout(server, CONF, files={"conf/a": "old"})
     large = {"conf/photo": random.Random(1).randbytes(600 * 1024)}
     assert "may be out of date" in errors(from_laptop(write(laptop, large), running))
     stack = on_manager(write(server, large), running)
@@ -331,13 +361,35 @@ def test_files_that_only_the_server_has_are_not_hidden(laptop, server, cluster, 
     shutil.rmtree(laptop / "conf")
     stack = from_laptop(write(laptop, {"conf/a": "a"}), running)
     assert actions(stack, running) == ["keep"]
-    assert f"only the server has {server}/conf/renewed" in warnings(stack)
+    assert f"only the server has {server}/conf/renewed" in notes(stack)
     kept = remembering(running, server)
     assert actions(on_manager(server, kept), kept) == ["keep"]
     assert "it would hide" in errors(from_laptop(write(laptop, {"conf/a": "new"}), running))
     stack = from_laptop(write(laptop, {"conf/renewed": "b"}), running)
-    assert mounted(stack) == []
-    assert "no longer mounted" in warnings(stack)
+    assert f"{server}/conf/a on the server differs" in errors(stack)
+    assert mounted(from_laptop(write(laptop, {"conf/a": "a", "conf/more": ""}), running)) == []
+
+
+def test_a_stale_file_does_not_replace_a_renewed_one(laptop, server, cluster, deployed):
+    def renewed_at(seconds):
+        os.utime(write(server, {"conf/cert": "renewed"}) / "conf/cert", (seconds, seconds))
+
+    first = from_laptop(checkout(laptop, CONF, files={"conf/cert": "old"}), cluster, server)
+    after_down = remembering(cluster, server)
+    after_down.files[record_name("shop")].meta.created_at.FromSeconds(1000)
+    (spec,) = first.files.values()
+    secret = Secret(spec=spec, meta={"created_at": {"seconds": 1000}})
+    files = after_down.files | {FileName("secret", spec.annotations.name): secret}
+    for state in (dataclasses.replace(deployed(first), files=files), after_down):
+        renewed_at(999)
+        assert mounted(from_laptop(checkout(laptop, CONF, files={"conf/cert": "old"}), state)) == []
+        renewed_at(1001)
+        (error,) = from_laptop(laptop, state).report.errors
+        assert error.startswith(f"./conf: {server}/conf/cert ")
+        assert "copy the right one over the other" in error
+        assert mounted(from_laptop(write(laptop, {"conf/cert": "renewed"}), state)) == []
+    absolute = checkout(laptop, f"{server}/conf:/etc/conf:ro")
+    assert mounted(from_laptop(absolute, after_down)) == [f"{server}/conf"]
 
 
 def test_another_directory_does_not_abandon_data(laptop, server, tmp_path, cluster):
@@ -347,7 +399,7 @@ def test_another_directory_does_not_abandon_data(laptop, server, tmp_path, clust
     assert f"its data on the server is in {server}/data" in errors(stack)
     stack = from_laptop(laptop, known, write(tmp_path / "new", {"data/db": "rows"}))
     assert mounted(stack) == [f"{tmp_path}/new/data"]
-    assert "is left behind" in warnings(stack)
+    assert "is left behind" in notes(stack)
 
 
 def test_a_rollback_follows_the_directory(laptop, server, cluster, deployed):
@@ -363,17 +415,35 @@ def test_another_login_keeps_the_data_in_the_first_ones_home(laptop, server, clu
     checkout(laptop, "~/shop-data:/data", f"{laptop}/absolute:/other")
     first = from_laptop(laptop, cluster, home=server)
     assert mounted(first) == [f"{server}/shop-data", f"{laptop}/absolute"]
-    assert "is absolute, so it is the server's path" in warnings(first)
     running = deployed(first)
     assert actions(from_laptop(laptop, running, home="/home/bob"), running) == ["keep"]
 
 
-def test_a_path_that_cannot_be_examined_gets_a_warning(laptop, server, cluster):
+def test_an_absolute_path_of_the_laptop_does_not_become_empty(laptop, cluster, deployed):
+    def bare_server(paths):
+        return dict.fromkeys(paths, Found(presence=Presence.MISSING))
+
+    checkout(laptop, f"{laptop}/conf:/etc/conf:ro", files={"conf/a": ""})
+    stack = from_laptop(laptop, cluster, survey=bare_server)
+    assert "begin it with ./" in errors(stack)
+    assert mounted(from_laptop(laptop, deployed(stack), survey=bare_server)) == [f"{laptop}/conf"]
+    assert carried(from_laptop(checkout(laptop, CONF), cluster, survey=bare_server))
+
+
+def test_a_path_that_cannot_be_examined_is_not_guessed(laptop, server, cluster, deployed):
     (server / "loop").symlink_to("loop")  # Permissions would not stop root.
     stack = from_laptop(checkout(laptop, DATA, CONF, files={"conf": ""}), cluster, server / "loop")
     assert mounted(stack) == [f"{server}/loop/data"]
-    assert "may not look at" in warnings(stack)
-    assert "may not read" in warnings(stack)
+    write(laptop, {"data/rows": ""})
+    assert "may not look at" in errors(from_laptop(laptop, cluster, server / "loop"))
+    checkout(laptop, f"{server}/loop/data:/data", f"{server}/loop/conf:/etc/conf:ro")
+    absolute = from_laptop(laptop, cluster, server / "loop")
+    assert len(mounted(absolute)) == 2
+    running = remembering(deployed(absolute), server / "loop")
+    (error,) = from_laptop(checkout(laptop, DATA, CONF), running).report.errors
+    assert "which your login may not read" in error
+    known = remembering(cluster, write(server, {"data/db": "rows"}))
+    assert "may not look at" in errors(from_laptop(laptop, known, server / "loop"))
 
 
 def test_what_others_write_on_the_server_does_not_travel(laptop, server, cluster, deployed):

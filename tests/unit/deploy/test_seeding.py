@@ -1,9 +1,10 @@
-"""A shared volume gets its images' files before a task writes to it, or the plan warns."""
+"""A shared volume gets its images' files before a task writes to it, or the deployment fails."""
 
 from dataclasses import replace
 
 import pytest
 
+from swarm.errors import PreconditionError
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy.volumes import seed_volumes
 from swarmctl.deploy.model import Project
@@ -22,7 +23,7 @@ def after(key):
     return {"depends_on": {key: {"condition": "service_completed_successfully"}}}
 
 
-def deploy(cluster, **services):
+def deploy(cluster, errors=0, **services):
     """Return the stack of an init job and an application, with further or other services."""
     services = {
         "app": user("app", "/www") | after("init"),
@@ -32,7 +33,7 @@ def deploy(cluster, **services):
     project = Project({"name": "shop", "services": services, "volumes": volumes}, "/project")
     stack = translate(project, cluster)
     complete(project, stack, cluster)
-    assert stack.report.errors == []
+    assert len(stack.report.errors) == errors
     return stack
 
 
@@ -63,17 +64,21 @@ def test_a_volume_is_left_alone_once_all_its_users_are_deployed(cluster, deploye
     assert seeded(deploy(running), running) == []
 
 
-def test_a_new_volume_on_another_node_gets_a_warning(cluster):
+def test_a_new_volume_on_another_node_is_refused(cluster, deployed):
     between = {"image": "tools"} | after("init")
-    stack = deploy(cluster, between=between, app=user("app", "/www") | after("between") | ELSEWHERE)
-    (warning,) = stack.report.warnings
-    assert warning.startswith("volume shop_site: it may be created on another node")
-    assert "the image of app has at /www" in warning
+    app = user("app", "/www") | after("between") | ELSEWHERE
+    stack = deploy(cluster, 1, between=between, app=app)
+    (error,) = stack.report.errors
+    assert error.startswith("volume shop_site: it may be created on another node")
+    assert "the image of app has at /www" in error
+    assert "set volume.nocopy" in error
+    deploy(cluster, app=user("app", "/www", volume={"nocopy": True}) | after("init") | ELSEWHERE)
+    deploy(deployed(stack, "m2"), between=between, app=app)
     assert seeded(stack, cluster) == []
     reader = user("tools", "/data", read_only=True) | ELSEWHERE
     assert deploy(cluster, init=reader).report.warnings == []
 
 
-def test_a_failure_to_create_the_container_gets_a_warning(cluster, tmp_path, capsys):
-    seed_volumes(Api(f"unix://{tmp_path}/none.sock"), seeds(deploy(cluster), cluster), str)
-    assert "Warning: volume shop_site: it cannot be filled in advance" in capsys.readouterr().err
+def test_a_failure_to_create_the_container_is_an_error(cluster, tmp_path):
+    with pytest.raises(PreconditionError, match="shop_site: it cannot be filled in advance"):
+        seed_volumes(Api(f"unix://{tmp_path}/none.sock"), seeds(deploy(cluster), cluster), str)

@@ -6,6 +6,7 @@ import pytest
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.docker.convert import from_json, to_json
+from swarm.docker.file_targets import FOR_USER
 from swarm.docker.task_templates import expand_sample
 from swarm.errors import InvalidArgumentError
 from swarm.model import Annotations
@@ -237,9 +238,8 @@ def test_files_builds_and_proxies(resolve, directory, cluster, monkeypatch):
     container = web_spec(stack).task.container
     assert {file.name for file in stack.files} == {"script", "private"}
     modes = [file.file.mode for file in (*container.configs, *container.secrets)]
-    assert modes == [0o555, 0o444, 0o400]
-    (warning,) = stack.report.warnings
-    assert "the secret private, although its file has the mode 0600" in warning
+    assert modes == [0o555, FOR_USER | 0o600, FOR_USER | 0o400]
+    assert stack.report.warnings == []
     assert container.env == [
         "HTTP_PROXY=http://proxy:3128",
         "NO_PROXY=own",
