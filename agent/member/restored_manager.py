@@ -22,7 +22,7 @@ from agent.member.manager_client import ManagerClient
 from agent.member.restore_notice import PREFIX, RestoreNotice, notice_untrusted, sign_notice
 from agent.member.state import MemberInfo
 from agent.session.events import SessionEvent, SessionLost, SessionOpened
-from swarm.compat_messages import is_unknown_node
+from swarm.compat_messages import is_removed_node, is_unknown_node
 from swarm.contract import GOSSIP_PORT
 from swarm.errors import SwarmError, WireError
 from swarm.identity.certs import Credentials
@@ -101,6 +101,7 @@ class RestoreWatcher:
         self._verified_at = -math.inf
         self._notice: RestoreNotice | None = None
         self._stranger_to = ""  # the address of a manager that does not know this node
+        self._is_removed = False  # as a manager has said since the last session
         self._accepting: set[str] = set()
         """The addresses of the managers that accepted this node's latest connection to them."""
 
@@ -138,7 +139,9 @@ class RestoreWatcher:
                 f" and continue as a worker, run '{command}'"
             )
         remedy = "check that this node can reach it"
-        if notice.address in self._accepting:
+        if self._is_removed:
+            remedy = f"this node was removed, so it returns only if you run '{command}'"
+        elif notice.address in self._accepting:
             remedy = f"to move this node there, run '{command}'"
         return f"The swarm was restored on {notice.address}: {remedy}"
 
@@ -147,6 +150,7 @@ class RestoreWatcher:
             case SessionOpened():
                 self._lost_at = self._notice = None
                 self._stranger_to = ""
+                self._is_removed = False
                 self._accepting.clear()
             case SessionLost(peer=peer, reason=reason):
                 if self._lost_at is None:
@@ -157,6 +161,7 @@ class RestoreWatcher:
                     self._accepting.discard(peer.addr)
                 if peer is not None and is_unknown_node(reason, self._info.node_id):
                     self._stranger_to = peer.addr
+                self._is_removed |= is_removed_node(reason, self._info.node_id)
             case _:
                 pass
 
@@ -176,8 +181,9 @@ class RestoreWatcher:
             return True
         if notice.is_trusted or self._notice is None or not self._notice.is_trusted:
             self._notice = notice
-        # A manager would lose its state, which may be newer than the backup.
-        if notice.is_trusted and not self._info.manager:
+        # A manager would lose its state, and a removal would be undone. Both may be newer than the
+        # backup.
+        if notice.is_trusted and not (self._info.manager or self._is_removed):
             log.info("restore.notice.followed", manager=notice.address)
             self._suggest(Peer(addr=notice.address))
         return True
