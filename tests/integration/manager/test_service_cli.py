@@ -199,11 +199,12 @@ async def test_refusals_are_one_line(
 
 
 IDLE = "service create --replicas 0"
+UNPINNED = "--image a --no-resolve-image"
 ACCEPTED = (
     (f"{IDLE} --constraint node.labels.city==München true", ""),
     (f"{IDLE} --constraint node.labels.example.org/a==b@c true", ""),
     (f"{IDLE} --reserve-memory 1m --reserve-cpu 0.0001 --limit-cpu 0.0001 true", ""),
-    (f"{IDLE} --image a --hostname db_ --no-healthcheck --health-retries 0", ""),
+    (f"{IDLE} --image a --hostname db_ --no-healthcheck --health-retries 0", "its registry"),
     (f"{IDLE} -l overswarm.address=berlin -p 80 true", "overswarm.address has no effect"),
     (f"{IDLE} -l overswarm.vip=gold true", "'gold' is not an IP address"),
     (f"{IDLE} -l overswarm.discovery=consul true", "'early' or 'healthy'"),
@@ -212,10 +213,10 @@ ACCEPTED = (
     (f"{IDLE} -l overswarm.publish=10.0.0.1 true", "publishes no port"),
     (f"{IDLE} -l overswarm.schedule.timezone=UTC true", "has no label overswarm.schedule"),
     (f"{IDLE} -l overswarm.plan=gold true", "no such setting"),
-    (f"{IDLE} --image a --container-label overswarm.vip=10.0.0.9", "the container label"),
+    (f"{IDLE} {UNPINNED} --container-label overswarm.vip=10.0.0.9", "the container label"),
     (f"{IDLE} --mount type=tmpfs,target=/a,volume-nocopy true", "volume-* options have no effect"),
     (f"{IDLE} --stop-signal '' true", "without an image"),
-    ("service create --name web --image a --replicas 0", ""),
+    (f"service create --name web {UNPINNED} --replicas 0", ""),
     ("service update web", ""),
     ("service update --label-add overswarm.weight=2 web", ""),
     ("service update --image '' --env-add A=1 web", ""),
