@@ -24,7 +24,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``existing_volumes``: handles changed settings of volumes.
 - ``seeding``: lets shared volumes get their images' files before a task writes to them.
 - ``restarts``: handles services that may be meant to exit.
-- ``conflicts``, ``name_conflicts``, ``port_conflicts``, ``external_volumes``: check the stack
+- ``conflicts``, ``port_conflicts``, ``external_volumes``: check the stack
   against what exists.
 - ``move``: plans the move from plain Compose, with ``compose_containers`` and ``move_record``.
 - ``changes``, ``plan``: compare the stack with the running services.

@@ -107,7 +107,8 @@ def test_a_service_without_tasks_keeps_its_names(table, network, vip, replicas):
     assert not (srv and srv.answer)
 
 
-def test_the_engine_is_not_asked_for_a_service_that_should_run(table):
+def test_nothing_else_answers_for_a_service_that_should_run(table):
+    add(table, "db", "proxy", PLAIN)
     add(table, "shop_db", "own", OWN, vip=False, running=False)
     for name in ("db", "tasks.db"):
         assert reply(table, name, "A", "shop_app").rcode() == dns.rcode.NXDOMAIN
