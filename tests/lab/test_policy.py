@@ -70,8 +70,9 @@ def test_rules_of_services_and_containers():
         advice = "swarm network update --policy enforce net"
         assert advice in cluster.refused("m1", *create, "x", "--allow", "none", "true")
         guest = ("run", "--rm", "--network", "net", "--label", "overswarm.allow=none", "true")
-        assert advice in cluster.refused("w2", *guest)
-        assert "of a service" in cluster.refused("w2", "run", "-loverswarm.clients=none", "true")
+        assert advice in cluster.refused("w2", *guest, status=125)
+        listed = ("run", "--label", "overswarm.clients=none", "true")
+        assert "of a service" in cluster.refused("w2", *listed, status=125)
         swarm("m1", "network", "update", "--policy", "open", "net")
         created = cluster.attempt(
             "m1", *create, "db", "--constraint", "node.hostname==w1", "-p", "8088:8080",
