@@ -16,7 +16,7 @@ from swarm.docker.convert import Json
 from swarm.errors import InvalidArgumentError
 
 _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([kmgtp]?)i?b?", re.ASCII | re.IGNORECASE)
-_VARIABLE: Final = re.compile(
+VARIABLE: Final = re.compile(
     r"^\s*(?:export\s+)?([A-Za-z_]\w*)\s*(?:[=:]|$)", re.ASCII | re.MULTILINE
 )
 _UNUSUAL_NAME: Final = re.compile(r"^\s*(?:export\s+)?(\w+[.-][\w.-]*)\s*=(.*)$", re.MULTILINE)
@@ -116,4 +116,4 @@ def _read_env_file(file: Json, read_variables: ReadVariables) -> Mapping[str, st
         raise InvalidArgumentError(f"cannot read the env_file {path}: {error.strerror}") from error
     # Compose cannot interpolate a name with a dot or hyphen.
     unusual = {name: value.strip().strip("'\"") for name, value in _UNUSUAL_NAME.findall(text)}
-    return {**unusual, **read_variables(str(path), set(_VARIABLE.findall(text)))}
+    return {**unusual, **read_variables(str(path), set(VARIABLE.findall(text)))}

@@ -25,7 +25,7 @@ from swarmctl.cli.api import Api
 from swarmctl.cli.deploy import compat_compose
 from swarmctl.cli.deploy.mount_files import is_own
 from swarmctl.cli.deploy.proxies import proxy_variables
-from swarmctl.cli.deploy.replaced_env import refuse_readers
+from swarmctl.cli.deploy.replaced_env import refuse_includes, refuse_readers
 from swarmctl.cli.deploy.selection import Selection
 from swarmctl.cli.docker_command import docker_environment
 from swarmctl.cli.printing.output import print_warning
@@ -69,9 +69,12 @@ class Compose:
         with ThreadPoolExecutor(1) as pool:
             probe = pool.submit(self._resolve, _PROBE, [os.devnull])
             config = self._config(self._selection.arguments(), self._stdin)
+        replaced = self._selection.replaced_env_files()
+        for replaced_file in replaced:
+            refuse_includes(self._selection, replaced_file, config, self._config_after)
         self._complete(config, probe.result())
         directory = self._selection.directory()
-        if replaced := self._selection.replaced_env_files():
+        if replaced:
             refuse_readers(self._selection, replaced, config, self._service_env_files())
         contents = {}
         modes = {}
@@ -193,6 +196,12 @@ class Compose:
             for mount in service.get("volumes", ()):
                 if mount.get("bind") is not None:
                     mount["bind"].setdefault("create_host_path", creates_by_default)
+
+    def _config_after(self, env_file: str) -> Json:
+        """Return the project with one more file of variables, which the named ones override."""
+        env_files = [env_file, *self._selection.named_env_files()]
+        arguments = replace(self._selection, env_files=env_files).arguments()
+        return self._config(arguments, self._stdin, is_quiet=True)
 
     def _service_env_files(self) -> dict[str, list[str]]:
         """Return the paths in each service's ``env_file``, which Compose normally leaves out."""

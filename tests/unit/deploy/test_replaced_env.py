@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 
 import pytest
 
@@ -63,3 +64,39 @@ def test_the_refusal_names_the_ways_to_proceed(monkeypatch):
 
 def test_a_mount_may_hide_it():
     assert len(read({"volumes": [".:/app", "./$OWN:/app/.env"]}, "staging.env")["volumes"]) == 2
+
+
+def test_an_older_compose_shows_it_without_interpolation(tmp_path, monkeypatch):
+    real = shutil.which("docker-compose")
+    scripts = {
+        "docker": "exit 1",
+        "docker-compose": f'[[ $* != *--no-env-resolution* ]] && exec {real} "$@"',
+    }
+    for name, script in scripts.items():
+        (tmp_path / name).write_text(f"#!/bin/bash\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    assert read({"env_file": "${OWN:-.env}"}, "staging.env")["environment"]["KEY"] == "test"
+    with pytest.raises(InvalidArgumentError, match=r"service web reads \.env"):
+        read({"env_file": "${OTHER:-.env}"}, "staging.env")
+
+
+@pytest.mark.parametrize("value", ["$KEY", "${KEY:?}"])
+def test_an_included_file_does_not_fall_back_on_it(tmp_path, value):
+    def environment(*env_files):
+        compose = Compose(Selection(project_name="shop", env_files=env_files), "unix:///absent")
+        return compose.read().services["web"]["environment"]
+
+    web = {"image": "x", "environment": {"KEY": value}}
+    (tmp_path / "more.yaml").write_text(json.dumps({"services": {"web": web}}))
+    (tmp_path / "compose.yaml").write_text("include: [more.yaml]")
+    (tmp_path / "short.env").write_text("PORT=8001")
+    with pytest.raises(InvalidArgumentError, match=r"set the included file's variables in short"):
+        environment("short.env")
+    assert environment("staging.env") == {"KEY": "test"}
+
+
+def test_a_default_is_not_taken_for_its_value(tmp_path):
+    (tmp_path / "short.env").write_text("PORT=8001")
+    variables = {"A": "${KEY:-live}", "B": "${KEY-other}", "C": "$KEY", "KEY": None}
+    assert read({"environment": variables}, "short.env")["environment"]["A"] == "live"
