@@ -27,6 +27,7 @@ class Container:
         priorities: the ``gw-priority`` setting, by endpoint ID.
         links: the (alias, name) pairs of ``--link``, by endpoint ID.
         link_aliases: the aliases of its links on all networks, including the engine's own.
+        is_new: whether it is known never to have run.
     """
 
     id: str
@@ -36,6 +37,7 @@ class Container:
     links: Mapping[str, tuple[tuple[str, str], ...]] = field(default_factory=dict)
     link_aliases: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
+    is_new: bool = False
 
     def fields_of(self, endpoint_id: str) -> dict[str, Any]:
         """Return the fields of an endpoint's ``Attachment`` that the engine determines."""

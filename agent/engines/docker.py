@@ -537,4 +537,6 @@ def _read_inspected(container: Any) -> InspectedContainer:
 
 
 def _read_listed(container: ListedContainer, name: str) -> Container:
-    return Container(id=str(container["Id"]), name=name, labels=dict(container["Labels"] or {}))
+    labels = dict(container["Labels"] or {})
+    is_new = container.get("State") == "created"
+    return Container(id=str(container["Id"]), name=name, labels=labels, is_new=is_new)

@@ -41,7 +41,7 @@ from agent.networks import AttachRequest, NetnsOwner, Networks, NetworksGate
 from agent.networks.attachment import Attachment, Exposure
 from agent.networks.expected import TaskEndpoint
 from agent.watched import wait_for
-from swarm.contract import DERIVED_MAC_OPTION, KEPT_MAC_OPTION, SHORT_ID
+from swarm.contract import DERIVED_MAC_OPTION, KEPT_MAC_OPTION, SHORT_ID, TASK_LABEL
 from swarm.docker.client import EngineError
 from swarm.docker.interface_names import NAME_OPTION
 from swarm.errors import (
@@ -56,6 +56,8 @@ from swarm.errors import (
 from swarm.linux.netns import netns_exists
 from swarm.linux.peers import below
 from swarm.settings import policy
+from swarm.settings.ineffective_restrictions import check_labels, check_mode
+from swarm.settings.labels import Place
 from swarm.util.backoff import Backoff
 from swarm.util.disk import on_disk
 from swarm.util.ip import parse_interface
@@ -380,6 +382,8 @@ class Driver:
         container = None
         if task is None:
             container = await self._container(pending, netns, docker_network, endpoint_id)
+            if container is not None and container.is_new:  # An older one must keep starting.
+                _check_restrictions(container, pending)
             wanted = AttachRequest(
                 target=pending.network_id,
                 container_id=container.id if container else _placeholder_id(netns),
@@ -692,6 +696,15 @@ async def _renamed(attachment: Attachment, name: str, setup: _Setup) -> str:
         )
         return name
     return setup.name
+
+
+def _check_restrictions(container: Container, pending: _PendingEndpoint) -> None:
+    """Raise InvalidArgumentError if a standalone container's restrictions would have no effect."""
+    if TASK_LABEL in container.labels:
+        return
+    check_labels(container.labels, Place.CONTAINER)
+    if policy.ALLOW in container.labels:
+        check_mode(pending.networks.reservations[pending.id].networks[0].network.spec)
 
 
 def check_docker_labels(labels: Mapping[str, str]) -> None:

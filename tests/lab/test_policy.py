@@ -257,6 +257,14 @@ def test_a_stack_file_and_docker_run(docker_cluster, tmp_path):
     assert "is not a port" in hosts.refusal(
         "w1", *run, "overswarm.allow=x from y", "busybox", "echo"
     )
+    assert "of a service" in hosts.refusal("w1", *run, "overswarm.clients=none", "busybox", "echo")
+    hosts.docker("m1", "network", "create", "-d", "overlay", "--attachable", "plain")
+    ruled = ("run", "--rm", "--network", "plain", "-l", "overswarm.allow=none", "busybox", "echo")
+    engine = ("-H", f"unix://{hosts.lab.state.engine_socket('m1')}")
+    for socket in ((), engine):
+        assert "--policy enforce plain" in hosts.refusal("m1", *socket, *ruled)
+    hosts.lab.run("m1", "swarm", "network", "update", "--policy", "audit", "plain")
+    eventually(lambda: hosts.lab.run("m1", "docker", *ruled).returncode, 0)
     assert "cannot limit" in hosts.refusal("w1", *run, "overswarm.outbound=none", "busybox", "echo")
     hosts.docker(
         "m1", "run", "-d", "--init", "--name", "cache", "--network", "shop_net",
