@@ -12,6 +12,7 @@ from manager.rpc.service_requests import apply_create, apply_rollback, apply_upd
 from swarm import model
 from swarm.errors import InvalidArgumentError
 from swarm.settings.policy import ALLOW, MODE
+from swarm.specs import container_of
 
 
 def network(world, name, labels=None, options=None):
@@ -103,3 +104,13 @@ def test_a_network_with_an_ineffective_restriction_is_refused(world, labels, opt
     with pytest.raises(InvalidArgumentError, match=advice):
         network(world, "net", labels, options)
     network(world, "net", {MODE: "enforce", f"{ALLOW}.cache": "none"})
+
+
+def test_a_stored_service_with_useless_labels_can_be_scaled(world):
+    spec = ruled(world)
+    container = container_of(spec.task)
+    container.labels["overswam.clients"] = "10.0.0.1"
+    spec = replace(spec, task=replace(spec.task, container=container.SerializeToString()))
+    world.call(lambda tx: create_service(tx, spec, service_id="web"))
+    update(world, replace(spec, replicated=replace(spec.replicated, replicas=5)))
+    assert world.store.view.services.require("web").spec.replicated.replicas == 5
