@@ -13,7 +13,7 @@ from support.managers.scheduling.queries import (
     status,
     tasks,
 )
-from support.managers.scheduling.services import constrained, scaled, with_token
+from support.managers.scheduling.services import constrained, labelled, scaled, with_token
 
 from manager.cluster.services import roll_back_service, update_service
 from manager.dispatcher.task_status import as_stored
@@ -143,7 +143,7 @@ def test_an_update_without_changes_resumes_a_paused_one(world):
     deploy(world, spec)
     world.run(30)
     assert (status(world), revisions(world)[-2:]) == ("completed", [1, 1])
-    assert service(world).previous_spec.task.force_update == 0
+    assert service(world).previous_spec == service(world).spec
 
 
 def test_a_token_and_a_constraint_that_is_met_replace_nothing(world):
@@ -255,7 +255,8 @@ def test_a_spec_gets_a_new_version_after_two_updates_in_one_log_entry(world, the
     """A task with the service's spec version counts as up to date."""
     deploy(world, world.spec("web"))
     spec = world.spec("web")
-    world.write(lambda tx: [update_service(tx, tx.services.require("web"), spec) for _ in range(2)])
+    specs = spec, labelled(spec, {"a": "b"})
+    world.write(lambda tx: [update_service(tx, tx.services.require("web"), it) for it in specs])
     seconds_until(world, lambda: revisions(world) == [1])
     assert status(world) == "updating"
     if then == "update":
