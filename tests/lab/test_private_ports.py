@@ -21,6 +21,7 @@ services:
       labels: {{{labels}}}
       update_config: {{failure_action: rollback, monitor: 3s}}
 """
+LOCAL_IMAGE = "    pull_policy: never\n"
 STACK = "swarm stack deploy --resolve-image=never --detach=false -c compose.yaml old"
 
 
@@ -37,23 +38,23 @@ def test_both_commands_keep_a_port_private():
             return lab.run(laptop.machine.host, *curl).returncode == 0
 
         def fails(user, command):
-            return user.run(f"{command} 2>&1; test $? = 1").stdout
+            return user.run(f"{command} 2>&1", status=1).stdout
 
         rule = "-I DOCKER-USER -p tcp --dport 80 ! -s 203.0.113.0/24 -j DROP"
         assert lab.run("m1", "iptables", *rule.split()).returncode == 0
         for user in (office.login, laptop):
-            user.write("compose.yaml", FILE.format(port="8081:80", labels=""))
+            user.write("compose.yaml", FILE.format(port="8081:80", labels="") + LOCAL_IMAGE)
             refusal = fails(user, "swarm deploy -p shop")
             assert "no longer matches it: add overswarm.clients.8081/tcp" in refusal
         assert office.hosts.docker("m1", "service", "ls", "-q") == ""
         for clients in ("none", "any"):
             labels = f"overswarm.clients.8081/tcp: {clients}"
-            laptop.write("compose.yaml", FILE.format(port="8081:80", labels=labels))
+            laptop.write("compose.yaml", FILE.format(port="8081:80", labels=labels) + LOCAL_IMAGE)
             laptop.run("swarm deploy -p shop")
             assert is_open(8081) == (clients == "any")
 
         assert lab.run("m1", "iptables", "-D", "DOCKER-USER", "1").returncode == 0
-        laptop.write("compose.yaml", FILE.format(port="8083:80", labels=""))
+        laptop.write("compose.yaml", FILE.format(port="8083:80", labels="") + LOCAL_IMAGE)
         assert "publishes 80/tcp" in laptop.run("swarm deploy -p public --dry-run").stdout
 
         laptop.write("compose.yaml", FILE.format(port="127.0.0.1:8082:80", labels=""))
