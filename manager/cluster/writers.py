@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
-from functools import lru_cache
 from typing import Final, NamedTuple
 
 from manager.cluster.homes import homes_of
@@ -17,15 +16,7 @@ from manager.cluster.tasks import is_active, is_assigned, is_live, may_run_comma
 from manager.store import Transaction, View, name_of
 from swarm.docker.jobs import job_size
 from swarm.errors import PreconditionError
-from swarm.model import (
-    GenericRuntimeSpec,
-    NodeAvailability,
-    NodeDescription,
-    Service,
-    ServiceSpec,
-    Task,
-    TaskSpec,
-)
+from swarm.model import NodeAvailability, NodeDescription, Service, ServiceSpec, Task
 from swarm.scheduler.constraints import satisfies
 from swarm.settings.one_off import origin_of
 from swarm.specs import mounts_of
@@ -196,34 +187,13 @@ def future_task(service: Service, slot: int, node_id: str) -> Task:
 
 def _related(view: View, service: Service) -> Iterator[Service]:
     """Yield the services of other projects whose storage may overlap with a service's."""
-    own = _beginnings(service.spec)
-    if not own:
-        return
-    project = _project(service)
-    for other in view.services:
-        theirs = _beginnings(other.spec) + _beginnings(other.previous_spec)
-        is_close = any(a.startswith(b) or b.startswith(a) for a in own for b in theirs)
-        if is_close and other.id != service.id and _project(other) != project:
+    for other in view.services.writing_near(service.spec.task):
+        if other.id != service.id and _project(other) != _project(service):
             yield other
 
 
 def _project(service: Service) -> tuple[str, str]:
     return project_of(*identity_of(Task(service_annotations=service.spec.annotations)))
-
-
-def _beginnings(spec: ServiceSpec | None) -> tuple[str, ...]:
-    """Return the full names of a service's storage, each up to its first template."""
-    return () if spec is None else _cached_beginnings(spec.task.container, spec.task.generic)
-
-
-@lru_cache(maxsize=4096)
-def _cached_beginnings(
-    container: bytes | None, generic: GenericRuntimeSpec | None
-) -> tuple[str, ...]:
-    names = []
-    for mount in mounts_of(TaskSpec(container=container, generic=generic)):
-        names += [f"{each.kind}:{each.root}{each.path}" for each in storage_of(mount)]
-    return tuple(name.partition("{{")[0] for name in names)
 
 
 def _holding_tasks(view: View, service: Service) -> Iterator[Task]:

@@ -24,7 +24,7 @@ def nodes_of_partners(view: View, service: Service) -> list[Node]:
         return []
     homes: list[str] = []
     in_use: list[str] = []
-    for other in view.services:
+    for other in view.services.mounting(own):
         if other.id != service.id and own & _volumes(other.spec):
             homes += [home.node_id for home in homes_of(view, other.spec).values()]
             tasks = filter(is_assigned, filter(is_active, view.tasks.by_service(other.id)))

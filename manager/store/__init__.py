@@ -24,8 +24,8 @@ when it is applied. ``docs/internals/raft.md`` explains the guarantees.
 
 Start reading in ``store``, which batches writes. Below it are ``watch``, ``machine`` (applies log
 entries), ``transaction``, ``limits``, ``state`` (all objects), ``log_format``, ``claims``,
-``addresses``, ``receipts``, ``tables`` and ``undo``. ``next_log`` builds the initial state for a
-move to another log, and ``recovery`` the one after a loss of history.
+``addresses``, ``receipts``, ``tables``, ``storage_index`` and ``undo``. ``next_log`` builds the
+initial state for a move to another log, and ``recovery`` the one after a loss of history.
 """
 
 from manager.store.addresses import Address, AddressPool, Subnet, parse_address, parse_subnet

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Generic, Self, TypeAlias, TypeVar
 
+from manager.store import storage_index
 from swarm.errors import NotFoundError, WireError
 from swarm.model import (
     Cluster,
@@ -347,6 +348,17 @@ class ServiceTable(ObjectTable[Service]):
         """Return whether a service uses a secret or config, or would after a rollback."""
         return ("file", file_id) in self._index or ("previous", "file", file_id) in self._index
 
+    def mounting(self, volumes: Iterable[str]) -> tuple[Service, ...]:
+        """Return the services that mount one of these named volumes."""
+        return self._select(*map(storage_index.volume_key, volumes))
+
+    def writing_near(self, task: TaskSpec) -> Iterator[Service]:
+        """Yield the services that may write to a task's data, by their current or previous spec."""
+        for service in self._select(*storage_index.nearby_keys(task)):
+            specs = filter(None, (service.spec, service.previous_spec))
+            if any(storage_index.may_overlap(task, spec.task) for spec in specs):
+                yield service
+
     def sticky(self) -> tuple[Service, ...]:
         """Return the services that are labelled as sticky."""
         return self._select(("sticky",))
@@ -365,7 +377,10 @@ class ServiceTable(ObjectTable[Service]):
     def _keys(self, item: Service) -> Iterator[IndexKey]:
         yield from super()._keys(item)
         yield from _file_keys(item.spec.task.container)
+        yield from storage_index.volume_keys(item.spec.task)
+        yield from storage_index.writer_keys(item.spec.task)
         if item.previous_spec is not None:
+            yield from storage_index.writer_keys(item.previous_spec.task)
             for key in _file_keys(item.previous_spec.task.container):
                 yield "previous", *key
         if is_labelled_sticky(item.spec):

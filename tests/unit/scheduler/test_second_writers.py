@@ -85,6 +85,25 @@ def test_it_is_refused_until_its_label_shares_the_mount(world, source, names):
     assert submit(world, labelled(stored(world, second).spec, {SHARED_MOUNTS_LABEL: ""}))
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "is_near"),
+    [
+        ("/srv/shop", "/srv/shop/db", True),
+        ("/srv/shop/db-{{.Task.Slot}}", "/srv/shop/db-1/files", True),
+        ("data-{{.Task.Slot}}", "data-1", True),
+        ("/srv/shop", "/srv/shop2", False),
+        ("data-{{.Task.Slot}}", "cache-1", False),
+    ],
+)
+def test_the_store_finds_writers_above_and_below(world, first, second, is_near):
+    specs = [spec(world, "a", first), spec(world, "b", second, node="n2")]
+    for each in specs:
+        assert not submit(world, each)
+    for each in specs:
+        found = {service.id for service in world.store.view.services.writing_near(each.task)}
+        assert found == ({"a", "b"} if is_near else {each.annotations.name})
+
+
 def test_what_is_no_second_writer(world):
     for wanted in (
         spec(world, "shop_db", replicas=2),
