@@ -32,6 +32,8 @@ class _ReadOnlyApi(Engine):
     async def call(self, method: str, path: str, body: object = None, **options: Any) -> Any:
         if method != "GET":
             return {"Id": secrets.token_hex(32)}
+        if path.startswith("/images/"):  # a node pulls an image before it inspects it
+            return {}
         answer = await super().call(method, path, body, **options)
         if path == "/networks":  # the engine forgets the swarm's networks when it leaves
             return [network for network in answer if network.get("Scope") != "swarm"]
