@@ -46,8 +46,9 @@ def ignored_service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[IgnoredLabel
 
 
 def ignored_container_labels(labels: Mapping[str, str]) -> Iterator[IgnoredLabel]:
-    """Yield the ignored labels of a standalone container."""
-    return unknown_labels(labels, Place.CONTAINER)
+    """Yield the ignored labels of a standalone container, apart from those that are refused."""
+    refused = dict(label_errors(labels, Place.CONTAINER))
+    return (label for label in unknown_labels(labels, Place.CONTAINER) if label.key not in refused)
 
 
 def ignored_network_labels(spec: specs_pb2.NetworkSpec) -> Iterator[IgnoredLabel]:
