@@ -22,7 +22,7 @@ from agent.member.manager_client import ManagerClient
 from agent.member.restore_notice import PREFIX, RestoreNotice, notice_untrusted, sign_notice
 from agent.member.state import MemberInfo
 from agent.session.events import SessionEvent, SessionLost, SessionOpened
-from swarm.compat_messages import is_removed_node, is_unknown_node
+from swarm.compat_messages import is_unknown_node
 from swarm.contract import GOSSIP_PORT
 from swarm.errors import SwarmError, WireError
 from swarm.identity.certs import Credentials
@@ -101,7 +101,7 @@ class RestoreWatcher:
         self._verified_at = -math.inf
         self._notice: RestoreNotice | None = None
         self._stranger_to = ""  # the address of a manager that does not know this node
-        self._is_removed = False  # as a manager has said since the last session
+        self._is_removed = False
         self._accepting: set[str] = set()
         """The addresses of the managers that accepted this node's latest connection to them."""
 
@@ -150,7 +150,6 @@ class RestoreWatcher:
             case SessionOpened():
                 self._lost_at = self._notice = None
                 self._stranger_to = ""
-                self._is_removed = False
                 self._accepting.clear()
             case SessionLost(peer=peer, reason=reason):
                 if self._lost_at is None:
@@ -161,7 +160,7 @@ class RestoreWatcher:
                     self._accepting.discard(peer.addr)
                 if peer is not None and is_unknown_node(reason, self._info.node_id):
                     self._stranger_to = peer.addr
-                self._is_removed |= is_removed_node(reason, self._info.node_id)
+                self._is_removed = event.is_removed
             case _:
                 pass
 
@@ -181,9 +180,8 @@ class RestoreWatcher:
             return True
         if notice.is_trusted or self._notice is None or not self._notice.is_trusted:
             self._notice = notice
-        # A manager would lose its state, and a removal would be undone. Both may be newer than the
-        # backup.
-        if notice.is_trusted and not (self._info.manager or self._is_removed):
+        # A manager would lose its state, which may be newer than the backup.
+        if notice.is_trusted and not self._info.manager:
             log.info("restore.notice.followed", manager=notice.address)
             self._suggest(Peer(addr=notice.address))
         return True

@@ -37,6 +37,7 @@ from agent.session.events import (
     TaskRemoved,
 )
 from agent.session.managers import FAILURE, SUCCESS, ManagerList
+from swarm.compat_messages import is_removed_node
 from swarm.contract import KEY_SUBSYSTEMS, KEYS_PER_SUBSYSTEM
 from swarm.model import (
     EncryptionKey,
@@ -147,6 +148,8 @@ class SessionCore:
         keys: tuple[EncryptionKey, ...] = (),
     ) -> None:
         self._rng = rng
+        self._node_id = node_id
+        self._is_removed = False  # as a manager has said since the last session
         self._desired_role = role
         self._root_pem = root_pem
         self.removed: frozenset[str] = frozenset()
@@ -422,6 +425,7 @@ class SessionCore:
             return
         if self.peer is not None and retry_after is None:
             self.managers.observe(self.peer, FAILURE)
+        self._is_removed |= is_removed_node(reason, self._node_id)
         waited = now - self._registering_since if self._deadline else 0.0
         if is_cut_off and waited >= SLOW_ATTEMPT:
             self._backoff = 0.0  # No backoff: the attempt was slow, and reached no manager.
@@ -457,9 +461,13 @@ class SessionCore:
         """Return the next manager to try.
 
         After several failures, alternate between known managers and nodes that may be managers.
+        A removed node seeks no others, because one that was restored from an older backup would
+        admit it again.
         """
         suggested = self._suggested
         self._suggested = None
+        if self._is_removed:
+            return self.managers.choose(self._rng)
         if suggested is not None:
             return suggested
         if self._candidates and self._failures >= CANDIDATES_AFTER and self._failures % 2:
@@ -501,6 +509,7 @@ class SessionCore:
                 retry_within=retry_within,
                 keeps_connection=self._keeps_connection,
                 was_accepted=was_accepted,
+                is_removed=self._is_removed,
             )
         )
 
@@ -515,6 +524,7 @@ class SessionCore:
         self.phase = SessionPhase.ACTIVE
         self.session_id = update.session_id
         self.last_error = ""
+        self._is_removed = False
         self._backoff = 0.0
         self._failures = 0
         self._timeouts = 0

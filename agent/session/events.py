@@ -110,6 +110,8 @@ class SessionLost:
     """Whether the next attempt reuses the connection, because the manager was only busy."""
     was_accepted: bool = False
     """Whether the peer accepted the TCP connection."""
+    is_removed: bool = False
+    """Whether a manager has said since the last session that this node was removed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -111,18 +111,11 @@ def test_a_restored_copy_attracts_no_node_of_a_working_swarm():
     assert (node.tried, node.watcher.advice) == ([], "")
 
 
-def test_a_removed_node_returns_to_an_older_backup_only_on_command():
+def test_a_removed_node_names_the_way_back():
     node = Node()
-    node.lose(f"manager {ADDRESS}: node {INFO.node_id} was removed from this cluster")
-    node.lose()
+    node.lose(is_removed=True)
     node.watcher.receive(NOTICE)
-    assert not node.tried
     assert f"only if you run 'swarm node reconnect {ADDRESS}'" in node.watcher.advice
-    node.connect()
-    node.lose()
-    node.now += SEARCH_DELAY
-    node.watcher.receive(NOTICE)
-    assert node.tried == [ADDRESS]
 
 
 def test_a_former_manager_gives_up_its_state_only_on_command():

@@ -304,6 +304,25 @@ def test_a_suggested_node_is_tried_next_and_soon() -> None:
     assert core.peer == M1
 
 
+def test_a_removed_node_seeks_no_other_manager() -> None:
+    core = make()
+    core.start(0.0)
+    core.on_lost(core.epoch, "manager m1: node n1 was removed from this cluster", 0.0)
+    assert core.take_outputs()[-1].is_removed
+    core.set_candidates((M2,))
+    for _ in range(12):
+        core.suggest(M2, 0.0)
+        core.tick(100.0)
+        assert core.peer == M1
+        core.on_lost(core.epoch, "refused", 0.0)
+    core.tick(100.0)
+    core.on_session(core.epoch, update(), 100.0)
+    core.on_lost(core.epoch, "gone", 101.0)
+    core.suggest(M2, 101.0)
+    core.tick(200.0)
+    assert core.peer == M2
+
+
 def test_success_resets_the_backoff() -> None:
     core = make()
     core.start(0.0)
