@@ -260,7 +260,11 @@ def test_flags(hosts):
     assert "already published" in cluster.refused(
         "m1", "run", "--network", cluster.network("blue"), "-p", "8080:80", "--", "true", status=125
     )
-    cluster.swarm("m1", "service", "rollback", "-d", "web")
+    rolled_back = cluster.attempt("m1", "service", "rollback", "-d", "web")
+    lift = ("service", "update", "--label-rm=overswarm.publish.8080/tcp", "web")
+    assert f"swarm {' '.join(lift)}" in rolled_back.stderr
+    assert not open_of(lab, "w1", [f"{public}:8080"])
+    cluster.swarm("m1", *lift, "-d")
     await_open(lab, "w1", f"{public}:8080")
     cluster.swarm("m1", "service", "rm", "web", "solo")
 
