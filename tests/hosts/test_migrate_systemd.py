@@ -99,7 +99,7 @@ def test_one_host_is_migrated_reboots_and_goes_back(host, controller):
         "migrate", [host], fails=True, overswarm_accepted_losses=["encryption"]
     )
     assert "add firewall to overswarm_accepted_losses" in refusal
-    assert "Started: false" in host.run("swarm migrate status")
+    assert "Started: false" in host.run("swarm migrate status --accept-loss firewall")
 
     before = host.run(KEPT)
     macs = host.run(MACS)
