@@ -256,7 +256,7 @@ def test_read_only_files_travel_with_their_release(hosts, tmp_path):
     assert "./conf travels with the release" in said
     check = "swarm compose exec web sh -c 'test -f /empty && /conf/link'"
     assert run(hosts, tmp_path, check) == "one"
-    owners = "swarm compose exec web stat -c %u:%a /conf/run /empty"
+    owners = "swarm compose exec web busybox stat -c %u:%a /conf/run /empty"
     assert run(hosts, tmp_path, owners) == "1000:700 0:644"
     run(hosts, tmp_path, "echo 'echo two' >conf/run; swarm deploy")
     assert run(hosts, tmp_path, check) == "two"

@@ -18,8 +18,11 @@ from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.waiting import eventually
 
+from swarm.api.docker.swarmkit.control_pb2 import CreateServiceRequest
+from swarm.api.docker.swarmkit.specs_pb2 import ContainerSpec, ServiceSpec
 from swarm.api.overswarm.v1.projects_pb2 import RestartServiceRequest
 from swarm.docker.address_pools import PODMAN_DROP_IN
+from swarm.docker.file_targets import FOR_USER
 from swarmctl.lab import podman
 from swarmctl.lab.cluster import Lab
 from swarmctl.lab.engine import IMAGE
@@ -512,3 +515,23 @@ def test_podmans_own_networks_and_overlays_avoid_each_other(run: Podman) -> None
     assert "Podman network chosen (10.89.1.0/24) overlaps the overlay network in-pool" in report
     run("network", "rm", "automatic", "chosen")
     run.cluster.remove_network("in-pool")
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("api")
+def test_a_private_secret_goes_to_the_images_user(run: Podman, tmp_path: Path) -> None:
+    script = "mkdir -p /etc; echo app:x:4321:4321::/:/bin/sh >/etc/passwd"
+    run("run", "--name=layer", "--network=none", IMAGE, "sh", "-c", script)
+    image = run("commit", "--quiet", "--change=USER app", "layer").split()[-1]
+    run("rm", "layer")
+    (tmp_path / "key").write_text("private")
+    secret_id = run.cluster.swarm("m1", "secret", "create", "key", str(tmp_path / "key")).strip()
+    spec = ServiceSpec(annotations={"name": "db"}, replicated={"replicas": 1})
+    settings = ContainerSpec(image=f"sha256:{image}", args=["sleep", "1000"], stop_signal="KILL")
+    file = {"name": "key", "uid": "0", "gid": "0", "mode": FOR_USER | 0o600}
+    settings.secrets.add(secret_id=secret_id, secret_name="key", file=file)
+    spec.task.container.CopyFrom(settings)
+    with run.cluster.lab.client("m1") as client:  # 'swarm deploy' needs an engine on its host.
+        client.control.CreateService(CreateServiceRequest(spec=spec))
+    container = eventually(lambda: run("ps", "-q", "--filter", "name=^db"), bool)
+    assert run("exec", container, "busybox", "stat", "-c%u:%a", "/run/secrets/key") == "4321:600"
