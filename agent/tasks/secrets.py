@@ -16,10 +16,9 @@ import stat
 import threading
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from agent.engines.userns import IdMap
-from agent.tasks.file_owners import Reader
 from swarm.api.docker.swarmkit import specs_pb2
 from swarm.docker.file_archive import Kind, is_archive, unpack
 from swarm.docker.file_targets import FOR_USER, file_path
@@ -28,6 +27,9 @@ from swarm.errors import HostError, InvalidArgumentError, PreconditionError, Uni
 from swarm.linux import libc
 from swarm.linux.mounts import is_on_tmpfs
 from swarm.util.files import legacy_memory_dir, memory_dir, private_directory
+
+if TYPE_CHECKING:  # It loads the HTTP library, which a node without an engine does not need.
+    from agent.tasks.file_owners import Reader
 
 MAX_ID: Final = 2**32 - 2
 """The highest valid user or group ID."""
