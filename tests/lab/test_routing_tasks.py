@@ -69,7 +69,7 @@ def task_of(hosts, name):
 
 def roles(listing):
     """Return what each interface in the output of ``ip -o -4 addr`` is for."""
-    known = {"10.4": "four", "10.6": "six", "10.9": "closed", "10.0": "ingress", "172.": "out"}
+    known = {"10.4": "four", "10.6": "six", "10.9": "closed", "10.1": "ingress", "172.": "out"}
     rows = [line.split() for line in listing.splitlines()[1:]]
     return {row[1]: known[row[3][:4]] for row in rows}
 
