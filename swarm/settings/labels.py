@@ -69,6 +69,7 @@ class Change(Enum):
     FIRST_REPLACES_TASKS = "applies at once; adding the label replaces the tasks"
     NEXT_RUN = "applies from the next run"
     NEXT_TASK = "applies to new tasks"
+    NEXT_DEPLOYMENT = "applies from the next deployment"
     FIXED = "needs a new network"
     INTERNAL = "is made by Overswarm"
 
@@ -237,7 +238,7 @@ LABELS: Final = (
     Label(
         key=compose.PRIVATE_FILES,
         parse=parse_boolean,
-        change=Change.AT_ONCE,
+        change=Change.NEXT_DEPLOYMENT,
         values="boolean",
         meaning="has `swarm deploy` keep the service's files as private as their sources",
     ),

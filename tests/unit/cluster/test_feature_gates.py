@@ -114,6 +114,7 @@ UNGATED = {
     "overswarm.health": "older nodes use Swarm's health checks, and 'swarm deploy' says so",
     "overswarm.discovery.fallback": "older nodes wait for health, and 'swarm deploy' says so",
     "overswarm.shared-mounts": "it only lifts a refusal, which older nodes do not have",
+    "overswarm.private-files": "only swarm deploy reads it, and checks the nodes",
     "overswarm.discard-images": "it only skips a wait",
     "overswarm.scheduler": RELEASED_UNGATED,
     "overswarm.encrypt-networks": RELEASED_UNGATED,

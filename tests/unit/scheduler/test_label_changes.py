@@ -166,6 +166,7 @@ def test_no_label_is_left_out():
     keys += [(contract.ENCRYPT_NETWORKS_LABEL, Place.CLUSTER)]
     keys += [("overswarm.discard-images", Place.NODE)]  # in integration/manager/test_images.py
     keys += [("overswarm.health", Place.SERVICE)]  # in unit/tasks/test_startup.py
+    keys += [("overswarm.private-files", Place.SERVICE)]  # in unit/deploy/test_private_files.py
     changeable = {label for label in SETTINGS if label.change is not Change.FIXED}
     assert {find(*key) for key in keys} == changeable
 
