@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
+from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.api.docker.swarmkit.types_pb2 import PUBLISH_MODE_HOST, PortConfig
 from swarm.docker.convert import Json
 from swarm.errors import NotFoundError, SwarmError
@@ -26,8 +27,10 @@ def check_exposure(
     project: Project, stack: Stack, cluster: ClusterState, host: str | None = None
 ) -> None:
     """Add an error to the stack's report for each new port that was private under Compose."""
-    deployed = cluster.stack_services(stack.name).values()
-    published = {port_key(port) for item in deployed for port in item.spec.endpoint.ports}
+    published = set()
+    for deployed in cluster.stack_services(stack.name).values():
+        spec = deployed.spec
+        published |= {port_key(port) for port in spec.endpoint.ports if not _is_local(spec, port)}
     ports = [(item, port) for item, port in _open_ports(stack) if port_key(port) not in published]
     if not ports:
         return
@@ -70,9 +73,14 @@ def ask_daemon(host: str | None, **question: Any) -> Json:
         return {"error": str(error)}
 
 
-def _prefixes(service: StackService, port: PortConfig) -> tuple[IPNetwork, ...]:
-    settings = addressing.parse_lenient(labels_of(service.spec))
+def _prefixes(spec: ServiceSpec, port: PortConfig) -> tuple[IPNetwork, ...]:
+    settings = addressing.parse_lenient(labels_of(spec))
     return settings.prefixes_of(port.published_port or port.target_port, protocol_of(port))
+
+
+def _is_local(spec: ServiceSpec, port: PortConfig) -> bool:
+    prefixes = _prefixes(spec, port)
+    return bool(prefixes) and all(prefix.is_loopback for prefix in prefixes)
 
 
 def _open_ports(stack: Stack) -> Iterator[tuple[StackService, PortConfig]]:
@@ -81,9 +89,7 @@ def _open_ports(stack: Stack) -> Iterator[tuple[StackService, PortConfig]]:
         labels = labels_of(service.spec)
         for port in service.spec.endpoint.ports:
             key = port.published_port or port.target_port, protocol_of(port)
-            prefixes = _prefixes(service, port)
-            is_local = prefixes and all(prefix.is_loopback for prefix in prefixes)
-            if not is_local and not allowlists.key_of(labels, *key):
+            if not _is_local(service.spec, port) and not allowlists.key_of(labels, *key):
                 yield service, port
 
 
@@ -101,7 +107,7 @@ def _describe(project: Project, service: StackService, port: PortConfig) -> Json
         has_address=any(addressing.PUBLISH + suffix in labels for suffix in suffixes),
         network_mode=definition.get("network_mode", ""),
         networks=[project.config["networks"][name] for name in definition.get("networks", ())],
-        prefixes=list(map(str, _prefixes(service, port))),
+        prefixes=list(map(str, _prefixes(service.spec, port))),
     )._asdict()
     if not fields["prefixes"]:  # Compatibility with 0.13 and earlier: their servers lack the field.
         del fields["prefixes"]

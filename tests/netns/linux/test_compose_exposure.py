@@ -87,6 +87,7 @@ def refusals(
     answer=ask_judge,
     ipv6=False,
     is_deployed=False,
+    earlier=(),
     **service,
 ):
     subprocess.run(["sh", "-ec", SETUP + rules], check=True)
@@ -107,7 +108,9 @@ def refusals(
     stack = translate(project, cluster)
     stack.report.warnings.clear()
     if is_deployed:
-        deployed = {name: Service(spec=item.spec) for name, item in stack.services.items()}
+        before = config | {"services": {"db": service | dict(earlier)}}
+        old = translate(Project(before, "/shop"), cluster)
+        deployed = {name: Service(spec=item.spec) for name, item in old.services.items()}
         cluster = replace(cluster, services=deployed)
     monkeypatch.setattr(exposure, "Api", lambda _: Mock(call=answer))
     exposure.check_exposure(project, stack, cluster)
@@ -125,6 +128,10 @@ def refusals(
         ({"answer": Mock(side_effect=NotFoundError("page not found"))}, "daemon is older"),
         ({"answer": None, "deploy": labelled("clients.8080/tcp", "any")}, ""),
         ({"answer": None, "is_deployed": True}, ""),
+        (
+            {"rules": USER, "is_deployed": True, "earlier": {"ports": on("127.0.0.1")}},
+            "DOCKER-USER",
+        ),
         ({"defaults": LOOPBACK, "deploy": labelled("publish.8080/tcp", "127.0.0.1")}, ""),
         ({"defaults": LOOPBACK}, 'overswarm.publish.8080/tcp: "127.0.0.1"'),
         ({"defaults": LOOPBACK, "ports": [PORT | {"host_ip": "0.0.0.0"}]}, ""),
