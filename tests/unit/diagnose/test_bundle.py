@@ -49,9 +49,22 @@ def test_secrets_are_removed(text: str, expected: str) -> None:
         (replace(STARTING, err=""), ""),
         (replace(STARTING, err="the engine hangs", container=None), "the engine hangs"),
         (replace(STARTING, state=TaskState.FAILED, err="out of memory"), "out of memory"),
+        (
+            replace(STOPPED, err='exec: "mysql -p\\"x": executable file not found in $PATH'),
+            'exec: "mysql [removed]": executable file not found in $PATH',
+        ),
+        (
+            replace(STOPPED, err="crun: executable file `mysql -px` not found in $PATH"),
+            "crun: executable file `mysql [removed]` not found in $PATH",
+        ),
+        (replace(STOPPED, err='exec: "mysql": not found'), 'exec: "mysql": not found'),
+        (
+            replace(STOPPED, err='exec: "/bin/my -px": stat /bin/my -px: no such file'),
+            'exec: "/bin/my [removed]": stat /bin/my [removed]: no such file',
+        ),
     ],
 )
-def test_an_error_loses_only_the_output_of_the_health_check(status, expected):
+def test_an_error_loses_only_output_and_arguments(status, expected):
     assert shareable_error(status) == expected
 
 
