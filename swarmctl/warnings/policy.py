@@ -411,6 +411,7 @@ def _published(
     uncovered = [port for port in ports if not _has(public, port, port.target_port)]
     exposed = sorted({_ports(port, port.target_port) for port in uncovered})
     if exposed:
+        first = min(uncovered, key=lambda port: _ports(port, port.target_port))
         listed = ", ".join(map(str, exposed[:MAX_LISTED]))
         if len(exposed) > MAX_LISTED:
             listed += ", ..."
@@ -419,7 +420,7 @@ def _published(
             f"{subject.name} publishes port {listed}, which the network's policy does not cover",
             "whoever reaches the published address can connect without a rule. If that is"
             f" intended, add the rule '{exposed[0]} from any'; if not, list its clients in the"
-            f" label {allowlists.CLIENTS}.PORT",
+            f" label {allowlists.CLIENTS}.{first.published_port or first.target_port}",
             is_problem=restricted,
         )
 

@@ -126,6 +126,7 @@ def test_a_client_that_matches_nobody(client, text):
         (service("shop_db", "none", ("trial",)), "audit-mode", False, "deploying a stack does not"),
         (service("db", "none", ports=[(1, 5432)]), "published-port", True, "publishes port 5432,"),
         (service("web", ports=[(1, 80)]), "published-port", False, "'80 from any'"),
+        (service("web", ports=[(1, 80)]), "published-port", False, "label overswarm.clients.1"),
         (service("db", "1 from label:a=b", ("lobby",)), "unmatched-client", False, "standalone"),
         (service("db", "1 to any"), "invalid", True, "rules look like"),
         (service("db", labels={"overswarm.owner": "x"}), "ignored-label", False, "no such setting"),
