@@ -76,11 +76,12 @@ class Pair:
                 self.sockets.append(socket.socket(family, socket.SOCK_RAW, protocol))
             stack.enter_context(self.sockets[-1])
         self.numbers = itertools.count()
+        self.padding = b" "
 
     def passes(self, size=40, seconds=0.1, spi=SPI):
         """Send a packet from the first namespace, and return whether it enters the second."""
         sender, receiver = self.sockets
-        text = f"{next(self.numbers)}.".encode().rjust(size)
+        text = f"{next(self.numbers)}.".encode().rjust(size, self.padding)
         header = b"".join(n.to_bytes(2) for n in (4789, 4789, 12 + size, 0)) * self.in_udp
         sender.sendto(header + spi + text, (str(self.two.vtep), 0))
         receiver.settimeout(seconds)
@@ -92,8 +93,13 @@ class Pair:
         return not self.in_udp or packet[-size - 10 :][:2] == ESP_PORT.to_bytes(2)
 
     def count_on_hosts(self):
-        """Return a function that says how many packets each host's firewall has seen since."""
-        esp = "udp dport 4789" if self.in_udp else "meta l4proto 50"
+        """Return a function that says how often each host's firewall has seen later packets.
+
+        Those get their own padding, so that neither late ones nor the nodes' own are counted.
+        """
+        self.padding = b"#"
+        esp = "udp dport 4789 @th,96,32" if self.in_udp else "meta l4proto 50 @th,32,32"
+        esp += f" 0x{(self.padding * 4).hex()}"
         for node, hook in zip(self.nodes, ("output", "input"), strict=True):
             chain = f'type filter hook {hook} priority 1; meta oifname != "lo" {esp} counter'
             chain = chain if hook == "output" else chain.replace('meta oifname != "lo"', "")
