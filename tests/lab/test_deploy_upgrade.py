@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
@@ -170,5 +172,61 @@ def test_releases_begin_with_the_running_state_and_do_not_prevent_a_downgrade(tm
             assert "keep" in release.swarm(lab, "m1", "deploy", "--file", str(blog.file))
             assert release.swarm(lab, "m1", "secret", "ls", "-q") == ""
             assert blog.tasks() == tasks
+        finally:
+            destroy_engines(engines.values())
+
+
+LENIENT = f"""
+name: shop
+services:
+  db:
+    image: "{IMAGE}"
+    pull_policy: never
+    stop_grace_period: 1s
+    command: httpd -f -h /etc
+    environment: [RELEASE]
+    ports: ["8080:80", "8081:81"]
+    secrets: [key]
+    pid: host
+    deploy:
+      labels: {{overswarm.allow: 80 from db, overswarm.clients: office}}
+secrets: {{key: {{file: key}}}}
+"""
+
+
+@pytest.mark.timeout(900)
+def test_what_new_services_may_not_have_keeps_working(tmp_path):
+    release = Release.extract(V0_13, tmp_path / V0_13)
+    (tmp_path / "compose.yaml").write_text(LENIENT)
+    (tmp_path / "key").write_text("private")
+    (tmp_path / "key").chmod(0o600)
+    words = ("deploy", "--file", str(tmp_path / "compose.yaml"))
+    with engine_lab("lenup") as lab:
+        with release.daemons():
+            lab.up(managers=1, workers=0)
+        engines = start_engines(lab, ("m1",))
+        cluster = Cluster(lab)
+
+        def tasks():
+            return cluster.swarm("m1", "service", "ps", "-q", "shop_db")
+
+        try:
+            release.swarm(lab, "m1", *words)
+            release.swarm(lab, "m1", "service", "update", "--clients", "8080=none", "shop_db")
+            before = tasks()
+            upgrade(lab, "m1")
+            lab.await_ready("m1", 1)
+            cluster.swarm("m1", *words)
+            assert tasks() == before
+
+            result = lab.run("m1", "env", "RELEASE=2", "swarm", *words, timeout=240)
+            assert result.returncode == 0, result.stdout + result.stderr
+            assert tasks() != before
+            mode = ("busybox", "stat", "-c", "%a", "/run/secrets/key")
+            assert cluster.swarm("m1", "service", "exec", "shop_db", *mode).strip() == "444"
+            labels = cluster.swarm(
+                "m1", "service", "inspect", "--format={{.Spec.Labels}}", "shop_db"
+            )
+            assert re.search(r"overswarm\.clients\.8080\S*:none", labels), labels
         finally:
             destroy_engines(engines.values())
