@@ -73,7 +73,7 @@ def keep_restrictions(current: ServiceSpec, wanted: ServiceSpec, occasion: Occas
     """Return the spec that replaces ``current``: ``wanted``, with the restrictions that stay."""
     old = current.annotations.labels
     recorded = _record(old)
-    commanded = _commanded(current)
+    commanded = set_by_commands(old)
     is_deployment = occasion is Occasion.DEPLOYMENT
     spec = wanted
     for family in (CLIENTS, PUBLISH):
@@ -104,10 +104,10 @@ def explain(name: str, wanted: Mapping[str, str], kept: Mapping[str, str]) -> st
     return f"{KEEPS_RESTRICTIONS}; to lift them, run: {command}" if options else ""
 
 
-def _commanded(spec: ServiceSpec) -> dict[str, str]:
-    """Return the restrictions of a service that its file has not set."""
-    recorded = _record(spec.annotations.labels)
-    held = restrictions(spec.annotations.labels)
+def set_by_commands(labels: Mapping[str, str]) -> dict[str, str]:
+    """Return the restrictions among a service's labels that its file has not set."""
+    recorded = _record(labels)
+    held = restrictions(labels)
     return {key: value for key, value in held.items() if _digest(key, value) not in recorded}
 
 
@@ -120,7 +120,8 @@ def _with_ports_closed(
     held = restrictions(current.annotations.labels)
     if (held, old_ports) == (restrictions(labels), new_ports):
         return labels
-    moved = PortLabels(family, _commanded(current), old_ports).for_ports(new_ports)
+    commanded = set_by_commands(current.annotations.labels)
+    moved = PortLabels(family, commanded, old_ports).for_ports(new_ports)
     waiting = {key: value for key, value in moved.items() if family_of(key, value) == KEPT}
     if not new_ports:
         return ({family: moved[family]} if family in moved else {}) | dict(labels) | waiting

@@ -24,8 +24,9 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``existing_volumes``: handles changed settings of volumes.
 - ``seeding``: lets shared volumes get their images' files before a task writes to them.
 - ``restarts``: handles services that may be meant to exit.
-- ``conflicts``, ``port_conflicts``, ``external_volumes``: check the stack
-  against what exists.
+- ``restrictions``: keeps the allowlists and rules that commands have set. ``restriction_record``
+  remembers them while the project is down.
+- ``conflicts``, ``port_conflicts``, ``external_volumes``: check the stack against what exists.
 - ``move``: plans the move from plain Compose, with ``compose_containers`` and ``move_record``.
 - ``changes``, ``plan``: compare the stack with the running services.
 - ``releases``: what a deployment records. ``rollback`` turns that into a stack again, and

@@ -8,6 +8,7 @@ from swarm.model import ServiceSpec
 from swarm.settings import kept_restrictions
 from swarm.settings.kept_restrictions import FROM_FILE, Occasion
 from swarmctl.deploy.model import ClusterState, StackService
+from swarmctl.deploy.restriction_record import recorded_spec
 from swarmctl.deploy.specs import copy_of, labels_of
 
 
@@ -20,7 +21,8 @@ def plan_restrictions(service: StackService, cluster: ClusterState, occasion: Oc
         service.restrictions = kept_restrictions.from_file(service.restrictions)
     labels.update(service.restrictions)
     deployed = cluster.services.get(service.name)
-    if deployed and (clause := keep_restrictions(service, deployed.spec)):
+    current = deployed.spec if deployed else recorded_spec(service.name, cluster)
+    if current is not None and (clause := keep_restrictions(service, current)):
         service.not_restored.append(clause)
 
 

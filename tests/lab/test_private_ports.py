@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from support.ssh.labs import ssh_lab
 from support.waiting import eventually
@@ -64,3 +66,30 @@ def test_both_commands_keep_a_port_private():
             assert "rolled back" in fails(laptop, f"START=false {STACK}")
         laptop.run(STACK)  # An earlier rollback is not this deployment's failure.
         assert not is_open(8082)
+
+
+@pytest.mark.timeout(600)
+def test_a_port_that_a_command_has_closed_stays_so_after_down():
+    with ssh_lab("closed") as office:
+        user = office.login
+        user.write("compose.yaml", FILE.format(port="8081:80", labels="") + LOCAL_IMAGE)
+        address = office.lab.state.require("m1").address
+        stranger = office.add_laptop().machine.host
+
+        def is_open():
+            local = ("curl", "-sm2", "http://127.0.0.1:8081/")
+            eventually(lambda: office.lab.run("m1", *local).returncode, 0)
+            curl = ("curl", "-sm2", f"http://{address}:8081/")
+            return office.lab.run(stranger, *curl).returncode == 0
+
+        user.run("swarm deploy -p shop")
+        user.run("swarm service update --clients 8081=none shop_db")
+        for _ in range(2):
+            user.run("swarm compose -p shop down")
+            plan = user.run("swarm deploy -p shop").stdout
+            assert not is_open()
+        user.run(re.search(r"to lift them, run: (.*? shop_db)", " ".join(plan.split()))[1])
+        user.run("swarm compose -p shop down")
+        assert user.run("swarm config ls -q").stdout == ""
+        user.run("swarm deploy -p shop")
+        assert is_open()
