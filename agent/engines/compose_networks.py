@@ -7,7 +7,6 @@ it wants. Its containers do not show whether that was intended, but they name th
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -30,11 +29,10 @@ async def check_network(get: Get, container: Container, network_id: str) -> None
     Raises:
         PreconditionError: its project defines a network of that name, which is not external.
     """
-    name = original_name((await get(f"/networks/{network_id}"))["Name"])
-    if not await asyncio.to_thread(_is_own, name, container.labels):
+    if not container.is_new:
         return
-    filters = json.dumps({"id": [container.id], "status": ["created"]})
-    if await get("/containers/json", all="1", filters=filters):
+    name = original_name((await get(f"/networks/{network_id}"))["Name"])
+    if await asyncio.to_thread(_is_own, name, container.labels):
         raise PreconditionError(name_is_taken(name))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 import structlog
 
@@ -14,6 +14,9 @@ from swarm.docker.containers import EndpointJson, InspectedContainer, endpoints_
 from swarm.settings.policy import OUTBOUND
 
 log = structlog.get_logger(component="engines")
+
+_NEVER: Final = "0001-"
+"""The year of the time at which a container has started, if it never has."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,7 +30,7 @@ class Container:
         priorities: the ``gw-priority`` setting, by endpoint ID.
         links: the (alias, name) pairs of ``--link``, by endpoint ID.
         link_aliases: the aliases of its links on all networks, including the engine's own.
-        is_new: whether it is known never to have run.
+        is_new: whether it has never run.
     """
 
     id: str
@@ -73,6 +76,7 @@ def read_container(container: InspectedContainer) -> Container:
         links=links,
         link_aliases=tuple(sorted(link_aliases)),
         labels=dict(container["Config"]["Labels"] or {}),
+        is_new=container["State"]["StartedAt"].startswith(_NEVER),
     )
 
 

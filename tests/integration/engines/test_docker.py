@@ -22,9 +22,16 @@ def container(**endpoint: Any) -> Any:
     return {
         "Id": ID,
         "Name": "/web",
+        "State": {"StartedAt": "2026-01-01T00:00:00Z"},
         "Config": {"Labels": None},
         "NetworkSettings": {"Networks": networks},
     }
+
+
+def test_a_container_is_new_until_its_first_start() -> None:
+    """The checks of new containers must not depend on whether a busy dockerd lists them in time."""
+    assert not read_container(container()).is_new
+    assert read_container(container() | {"State": {"StartedAt": "0001-01-01T00:00:00Z"}}).is_new
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """A Compose project joins a network of the swarm only if its files say so."""
 
-import json
 import os
 
 import pytest
@@ -13,11 +12,10 @@ PLAIN = "services: {db: {image: db}}"
 EXTERNAL = "networks: {default: {name: shop_default, external: true}}"
 
 
-async def is_refused(paths, network="shop_default", state="created"):
-    async def get(path, **query):
-        if path == "/networks/copy":
-            return {"Name": network}
-        return [{"Id": "c"}] if state in json.loads(query["filters"])["status"] else []
+async def is_refused(paths, network="shop_default", is_new=True):
+    async def get(path):
+        assert path == "/networks/copy"
+        return {"Name": network}
 
     labels = {
         "com.docker.compose.project": "shop",
@@ -25,7 +23,7 @@ async def is_refused(paths, network="shop_default", state="created"):
         "com.docker.compose.project.config_files": ",".join(map(str, paths)),
     }
     try:
-        await check_network(get, Container(id="c", name="shop-db-1", labels=labels), "copy")
+        await check_network(get, Container(id="c", name="db", labels=labels, is_new=is_new), "copy")
     except PreconditionError as error:
         return "'external: true'" in str(error)
     return False
@@ -66,9 +64,8 @@ async def test_the_files_decide(tmp_path, texts, network, expected):
     assert await is_refused(write(tmp_path, *texts), network) is expected
 
 
-@pytest.mark.parametrize("state", ["running", "exited", "restarting"])
-async def test_a_container_that_has_run_starts_again(tmp_path, state):
-    assert not await is_refused(write(tmp_path, PLAIN), state=state)
+async def test_a_container_that_has_run_starts_again(tmp_path):
+    assert not await is_refused(write(tmp_path, PLAIN), is_new=False)
 
 
 async def test_only_regular_files_are_read(tmp_path):
