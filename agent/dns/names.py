@@ -290,8 +290,9 @@ def _first(name: str, only: _Filter | None, *indexes: _Names) -> Collection[_Ent
     """Return a name's entries in the first index that has any of the selected services."""
     for index in indexes:
         entries: Collection[_Entry] = index.get(name, ())
-        if only is not None:
-            entries = [entry for entry in entries if only(entry[2])]
+        if entries and only is not None:
+            selected = set(filter(only, {service_id for _, _, service_id in entries}))
+            entries = [entry for entry in entries if entry[2] in selected]
         if entries:
             return entries
     return ()
