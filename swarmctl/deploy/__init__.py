@@ -25,7 +25,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``seeding``: lets shared volumes get their images' files before a task writes to them.
 - ``restarts``: handles services that may be meant to exit.
 - ``restrictions``: keeps the allowlists and rules that commands have set. ``restriction_record``
-  remembers them while the project is down.
+  remembers them for a removed service.
 - ``conflicts``, ``port_conflicts``, ``external_volumes``: check the stack against what exists.
 - ``move``: plans the move from plain Compose, with ``compose_containers`` and ``move_record``.
 - ``changes``, ``plan``: compare the stack with the running services.

@@ -1,4 +1,4 @@
-"""Remembers the restrictions that commands have set on a service, while its project is down.
+"""Remembers the restrictions that commands have set on a service, while it is not deployed.
 
 Each such service gets a config. That is not part of the stack, so ``swarm compose down`` leaves it.
 Its data is a service spec with only the ports and the restrictions. This module does no I/O.

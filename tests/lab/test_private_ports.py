@@ -69,7 +69,7 @@ def test_both_commands_keep_a_port_private():
 
 
 @pytest.mark.timeout(600)
-def test_a_port_that_a_command_has_closed_stays_so_after_down():
+def test_a_port_that_a_command_has_closed_stays_so_after_a_removal():
     with ssh_lab("closed") as office:
         user = office.login
         user.write("compose.yaml", FILE.format(port="8081:80", labels="") + LOCAL_IMAGE)
@@ -84,12 +84,14 @@ def test_a_port_that_a_command_has_closed_stays_so_after_down():
 
         user.run("swarm deploy -p shop")
         user.run("swarm service update --clients 8081=none shop_db")
-        for _ in range(2):
-            user.run("swarm compose -p shop down")
+        other = FILE.format(port="8082:80", labels="").replace("  db:", "  other:")
+        user.write("other.yaml", other + LOCAL_IMAGE)
+        for removal in ("compose -p shop down", "deploy -p shop -f other.yaml --prune"):
+            user.run(f"swarm {removal}")
             plan = user.run("swarm deploy -p shop").stdout
             assert not is_open()
         user.run(re.search(r"to lift them, run: (.*? shop_db)", " ".join(plan.split()))[1])
-        user.run("swarm compose -p shop down")
+        user.run("swarm compose -p shop down --remove-orphans")
         assert user.run("swarm config ls -q").stdout == ""
         user.run("swarm deploy -p shop")
         assert is_open()

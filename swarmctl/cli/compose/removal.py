@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import time
 from collections.abc import Collection
@@ -11,19 +10,18 @@ from typing import Final
 import click
 
 from swarm.api.docker.swarmkit.control_pb2 import ListServicesRequest
-from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
-from swarm.docker.convert import Json, from_json, to_json
+from swarm.docker.convert import Json
 from swarm.errors import ConflictError, InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.cli.api import path
 from swarmctl.cli.compose.deployed import DeployedProject
 from swarmctl.cli.compose.volumes import Volumes
+from swarmctl.cli.deploy.service_removal import remove_service
 from swarmctl.cli.deploy.stopping import Stopper, may_run
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.wait import POLL_INTERVAL
 from swarmctl.deploy.dependencies import with_dependents
 from swarmctl.deploy.project_volumes import VolumeChoice
-from swarmctl.deploy.restriction_record import record_name, record_spec
 from swarmctl.text import printable
 
 NETWORK_SECONDS: Final = 10.0
@@ -118,18 +116,7 @@ class Removal:
 
     def _remove_service(self, service_id: str) -> None:
         self._project.lock.check()
-        with contextlib.suppress(NotFoundError):
-            spec = self._api.get(path("services", service_id))["Spec"]
-            needed = {key: spec.get(key) for key in ("Name", "Labels", "EndpointSpec")}
-            self._record_restrictions(from_json(ServiceSpec, needed))
-            self._api.call("DELETE", path("services", service_id))
-
-    def _record_restrictions(self, spec: ServiceSpec) -> None:
-        """Replace the record from which a service's next deployment gets its restrictions."""
-        with contextlib.suppress(NotFoundError):
-            self._api.call("DELETE", path("configs", record_name(spec.annotations.name).name))
-        if record := record_spec(spec):
-            self._api.call("POST", path("configs", "create"), to_json(record))
+        remove_service(self._api, service_id)
 
     def _remove_all(self, kind: str) -> None:
         """Remove the project's objects of a kind. As in Compose, one that others use stays."""

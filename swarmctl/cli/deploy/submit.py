@@ -20,6 +20,7 @@ from swarm.images.reference import is_swarm_image
 from swarm.model import TaskState
 from swarm.reports.rollout import RolloutPhase, RolloutReport, SlotPhase
 from swarmctl.cli.api import Api, path
+from swarmctl.cli.deploy.service_removal import remove_service
 from swarmctl.cli.host_calls import call_host
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.registry import registry_auth
@@ -48,8 +49,7 @@ def create_prerequisites(api: Api, stack: Stack, cluster: ClusterState) -> None:
 def remove_services(api: Api, cluster: ClusterState, names: Iterable[str]) -> None:
     """Remove services, unless they are gone. Managers hold back new writers of their data."""
     for name in sorted(cluster.services.keys() & set(names)):
-        with contextlib.suppress(NotFoundError):
-            api.call("DELETE", path("services", cluster.services[name].id))
+        remove_service(api, cluster.services[name].id)
 
 
 def remove_first_pins(api: Api, steps: Iterable[Step], cluster: ClusterState) -> None:

@@ -1,0 +1,27 @@
+"""Removes a project's service, but keeps the restrictions that commands have set on it."""
+
+from __future__ import annotations
+
+import contextlib
+
+from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
+from swarm.api.docker.swarmkit.types_pb2 import EndpointSpec
+from swarm.docker.convert import from_json, to_json
+from swarm.errors import NotFoundError
+from swarmctl.cli.api import Api, path
+from swarmctl.deploy.restriction_record import record_name, record_spec
+
+
+def remove_service(api: Api, service_id: str) -> None:
+    """Record a service's restrictions for its next deployment, and remove it, unless it is gone."""
+    with contextlib.suppress(NotFoundError):
+        stored = api.get(path("services", service_id))["Spec"]
+        spec = ServiceSpec(
+            annotations={"name": stored["Name"], "labels": stored.get("Labels")},
+            endpoint=from_json(EndpointSpec, stored.get("EndpointSpec") or {}),
+        )
+        with contextlib.suppress(NotFoundError):
+            api.call("DELETE", path("configs", record_name(stored["Name"]).name))
+        if record := record_spec(spec):
+            api.call("POST", path("configs", "create"), to_json(record))
+        api.call("DELETE", path("services", service_id))
