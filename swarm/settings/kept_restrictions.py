@@ -33,9 +33,9 @@ class Occasion(Enum):
 
     DEPLOYMENT = auto()
     ROLLBACK = auto()
-    """A port's restriction from a file yields only to another value, not to a missing one."""
+    """A port's restriction from a file gets its earlier value, or stays if there was none."""
     AUTOMATIC_ROLLBACK = auto()
-    """No port's restriction yields."""
+    """No port's restriction becomes wider."""
 
 
 def family_of(key: str, value: str) -> str:

@@ -56,7 +56,7 @@ def is_in_our_namespace(key: str, value: str) -> bool:
 
 def correction(key: str, value: str, meant: Label, place: Place | None) -> str:
     """Return how to correct a label that resembles the setting ``meant``."""
-    name, colon, inline = key[:100].partition(":")
+    name, colon, inline = key[:_MAX_KEY].partition(":")
     if colon and not value:
         return f"in a list of labels, write {f'{name.strip()}={inline.strip()}'!r}"
     where = f"is {meant.places[0].noun}: set it with {meant.places[0].how}"

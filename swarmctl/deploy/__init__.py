@@ -7,7 +7,7 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``model``: the project, the cluster's state and the resulting stack.
 - ``translate``: builds the stack. Start reading here.
 - ``keys``: which Compose keys take effect, are ignored, or are refused.
-- ``needed_keys``: refuses keys whose effect a service needs, unless it already runs without.
+- ``needed_keys``: refuses new keys that cannot take effect, and would give wrong results.
 - ``container``, ``lifecycle``, ``resources``, ``mounts``, ``networks``, ``ports``, ``files``,
   ``health``: the parts of a service's spec.
 - ``relative_paths``: what bind mounts mean if the project's files are not the server's. It uses

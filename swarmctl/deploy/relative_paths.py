@@ -293,9 +293,9 @@ class Resolver:
         elif found.extra:
             path.obstacle = f"only the server has {found.extra}"
         elif found.difference:
-            # A copy that has rested since laptops took over is outdated, as after ``down``.
-            rested = 0 if path.mounted else self._created_at(record_name(self._project.name))
-            if found.difference.changed_at >= rested:
+            # A copy that is not mounted, and predates the first deployment over SSH, is outdated.
+            cutoff = 0 if path.mounted else self._created_at(record_name(self._project.name))
+            if found.difference.changed_at >= cutoff:
                 _refuse_replacing(report, path, f"{found.difference.path} on the server differs")
 
     def _check_renewed(self, path: _Path, found: Found) -> None:

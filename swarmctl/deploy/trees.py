@@ -32,7 +32,7 @@ class Tree:
         has_content: whether it is a file, or holds more than placeholders such as ``.gitkeep``.
         entries: its files, if they were asked for and can travel.
         obstacle: why they cannot.
-        owner: that of the first private one which does not belong to whoever deploys.
+        owner: the owner of the first private file that does not belong to the deploying user.
         left_out: the names that were skipped, because they differ between two checkouts.
     """
 

@@ -31,7 +31,7 @@ _FAIL2BAN: Final = "f2b-"
 
 
 def users_filters(filters: Sequence[Filter]) -> Iterator[Filter]:
-    """Yield the filters without bans, and the rules that Docker and the agent adapt to a port."""
+    """Yield the filters with only the user's rules: not fail2ban's, Docker's or the agent's."""
     for table in map(_without_bans, filters):
         if table.table == "ip docker-bridges" or " overswarm" in table.table:
             continue
