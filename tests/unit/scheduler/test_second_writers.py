@@ -104,6 +104,14 @@ def test_the_store_finds_writers_above_and_below(world, first, second, is_near):
         assert found == ({"a", "b"} if is_near else {each.annotations.name})
 
 
+def test_the_store_finds_a_writer_by_its_previous_spec(world):
+    """Its old tasks may still be writing."""
+    old = spec(world, "a", "/srv/old")
+    assert not submit(world, old)
+    assert not submit(world, spec(world, "a", "/srv/new"))
+    assert [service.id for service in world.store.view.services.writing_near(old.task)] == ["a"]
+
+
 def test_what_is_no_second_writer(world):
     for wanted in (
         spec(world, "shop_db", replicas=2),
