@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 
 from swarm.api.docker.swarmkit.specs_pb2 import ConfigSpec, ServiceSpec
+from swarm.api.docker.swarmkit.types_pb2 import Annotations, EndpointSpec
 from swarm.settings.kept_restrictions import FROM_FILE, restrictions, set_by_commands
 from swarmctl.deploy.model import ClusterState, FileName
 from swarmctl.deploy.specs import labels_of
@@ -24,12 +25,12 @@ def record_spec(spec: ServiceSpec) -> ConfigSpec | None:
     labels = labels_of(spec)
     if not set_by_commands(labels):
         return None
-    kept = ServiceSpec(endpoint={"ports": spec.endpoint.ports})
+    kept = ServiceSpec(endpoint=EndpointSpec(ports=spec.endpoint.ports))
     labels_of(kept).update(restrictions(labels))
     if FROM_FILE in labels:
         labels_of(kept)[FROM_FILE] = labels[FROM_FILE]
     name = record_name(spec.annotations.name).name
-    return ConfigSpec(annotations={"name": name}, data=kept.SerializeToString())
+    return ConfigSpec(annotations=Annotations(name=name), data=kept.SerializeToString())
 
 
 def recorded_spec(service: str, cluster: ClusterState) -> ServiceSpec | None:

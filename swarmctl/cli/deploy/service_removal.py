@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
-from swarm.api.docker.swarmkit.types_pb2 import EndpointSpec
+from swarm.api.docker.swarmkit.types_pb2 import Annotations, EndpointSpec
 from swarm.docker.convert import from_json, to_json
 from swarm.errors import NotFoundError
 from swarmctl.cli.api import Api, path
@@ -17,7 +17,7 @@ def remove_service(api: Api, service_id: str) -> None:
     with contextlib.suppress(NotFoundError):
         stored = api.get(path("services", service_id))["Spec"]
         spec = ServiceSpec(
-            annotations={"name": stored["Name"], "labels": stored.get("Labels")},
+            annotations=Annotations(name=stored["Name"], labels=stored.get("Labels")),
             endpoint=from_json(EndpointSpec, stored.get("EndpointSpec") or {}),
         )
         with contextlib.suppress(NotFoundError):
