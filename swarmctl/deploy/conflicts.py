@@ -19,7 +19,7 @@ from swarmctl.deploy.external_volumes import check_external_volumes
 from swarmctl.deploy.files import KINDS
 from swarmctl.deploy.model import ClusterState, FileName, Project, Report, Stack, StackService
 from swarmctl.deploy.networks import PREDEFINED
-from swarmctl.deploy.port_conflicts import check_ports
+from swarmctl.deploy.port_conflicts import check_closed_ports, check_ports
 from swarmctl.deploy.specs import is_job, labels_of, may_run_on, mode_of, mounts_of, stack_of
 from swarmctl.text import listed
 from swarmctl.warnings.policy import Fault, Specs
@@ -33,6 +33,7 @@ def check_conflicts(project: Project, stack: Stack, cluster: ClusterState) -> No
         _check_network(network, cluster, stack.report.about(f"network {name}"))
     _check_external(project, cluster, stack.report)
     check_ports(stack, cluster)
+    check_closed_ports(stack, cluster)
     _check_policy(stack, cluster)
     for service in stack.services.values():
         report = stack.report.about(f"service {service.key}")

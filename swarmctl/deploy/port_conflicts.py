@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from ipaddress import ip_address
+from itertools import product
 from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from swarm.api.docker.swarmkit.objects_pb2 import Service
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.api.docker.swarmkit.types_pb2 import PortConfig
 from swarm.model import NodeState
 from swarm.settings import addressing
+from swarm.settings.allowlists import ANY, CLIENTS
+from swarm.settings.kept_restrictions import set_by_commands
+from swarm.settings.port_restrictions import key_for
 from swarm.util.ip import IPAddress, IPNetwork
 from swarmctl.deploy.model import ClusterState, Stack, StackService
 from swarmctl.deploy.ports import port_key, protocol_of
@@ -41,6 +46,33 @@ def check_ports(stack: Stack, cluster: ClusterState) -> None:
             )
         _check_hosts(stack, cluster, service)
         _check_update_order(stack, cluster, service)
+
+
+def check_closed_ports(stack: Stack, cluster: ClusterState) -> None:
+    """Refuse to open a port that a command has closed by giving it to another service."""
+    closed = {}
+    for deployed in cluster.stack_services(stack.name).values():
+        commanded = set_by_commands(labels_of(deployed.spec))
+        for family, port in product((CLIENTS, addressing.PUBLISH), _fixed_ports(deployed.spec)):
+            value = _restriction(commanded, family, port)
+            if value not in {"", ANY}:
+                closed[family, port] = value
+    for (family, port), value in closed.items():
+        for service in stack.services.values():
+            current = cluster.services.get(service.name, Service()).spec
+            is_new = port in _fixed_ports(service.spec).keys() - _fixed_ports(current).keys()
+            if is_new and not _restriction(labels_of(service.spec), family, port):
+                stack.report.refuse(
+                    f"service {service.key}: it would open port {port}, which a command has"
+                    f' restricted on another service: add {family}.{port}: "{value}" to'
+                    " deploy.labels, or another value"
+                )
+
+
+def _restriction(labels: Mapping[str, str], family: str, port: str) -> str:
+    """Return the value of a family's label for a port such as ``80/tcp``, or an empty string."""
+    number, _, protocol = port.partition("/")
+    return labels.get(key_for(labels, family, (int(number), protocol)), "")
 
 
 def _check_update_order(stack: Stack, cluster: ClusterState, service: StackService) -> None:

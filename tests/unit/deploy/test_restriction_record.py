@@ -36,3 +36,43 @@ def test_only_the_commands_restriction_returns(cluster, file, published, expecte
     labels_of(spec)[CLIENTS] = "none"
     down = replace(cluster, files={record_name("shop_db"): Config(spec=record_spec(spec))})
     assert restrictions(labels_of(deploy(down, file, published))) == expected
+
+
+def rename(cluster, deployed, commanded, file):
+    """Deploy ``db``, run a command on it, and deploy it under another name with ``--prune``."""
+
+    def stack(key, labels, state):
+        ports = [{"target": 5432, "published": "5432"}]
+        services = {key: {"image": "x", "ports": ports, "deploy": {"labels": labels}}}
+        return translate(Project({"name": "shop", "services": services}, "/s"), state, prune=True)
+
+    running = deployed(stack("db", {}, cluster))
+    labels_of(running.services["shop_db"].spec).update(commanded)
+    return stack("store", file, running).report.errors
+
+
+@pytest.mark.parametrize(
+    ("commanded", "advice"),
+    [
+        ({CLIENTS: "none"}, {f"{CLIENTS}/tcp": "none"}),
+        ({"overswarm.publish": "127.0.0.1"}, {"overswarm.publish.5432/tcp": "127.0.0.1"}),
+    ],
+)
+def test_a_closed_port_does_not_open_under_another_name(cluster, deployed, commanded, advice):
+    (error,) = rename(cluster, deployed, commanded, {})
+    ((key, value),) = advice.items()
+    assert f'add {key}: "{value}" to deploy.labels' in error
+    assert not rename(cluster, deployed, commanded, advice)
+
+
+@pytest.mark.parametrize("commanded", [{}, {CLIENTS: "any"}, {OUTBOUND: "none"}])
+def test_an_open_port_passes_to_another_service(cluster, deployed, commanded):
+    assert not rename(cluster, deployed, commanded, {})
+
+
+def test_a_service_keeps_its_own_closed_port(cluster, deployed):
+    ports = [{"target": 5432, "published": "5432"}]
+    project = Project({"name": "shop", "services": {"db": {"image": "x", "ports": ports}}}, "/s")
+    running = deployed(translate(project, cluster))
+    labels_of(running.services["shop_db"].spec)[CLIENTS] = "none"
+    assert not translate(project, running).report.errors
