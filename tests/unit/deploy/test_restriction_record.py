@@ -38,7 +38,7 @@ def test_only_the_commands_restriction_returns(cluster, file, published, expecte
     assert restrictions(labels_of(deploy(down, file, published))) == expected
 
 
-def rename(cluster, deployed, commanded, file):
+def rename(cluster, deployed, commanded, file, old_file=()):
     """Deploy ``db``, run a command on it, and deploy it under another name with ``--prune``."""
 
     def stack(key, labels, state):
@@ -46,7 +46,7 @@ def rename(cluster, deployed, commanded, file):
         services = {key: {"image": "x", "ports": ports, "deploy": {"labels": labels}}}
         return translate(Project({"name": "shop", "services": services}, "/s"), state, prune=True)
 
-    running = deployed(stack("db", {}, cluster))
+    running = deployed(stack("db", dict(old_file), cluster))
     labels_of(running.services["shop_db"].spec).update(commanded)
     return stack("store", file, running).report.errors
 
@@ -70,9 +70,13 @@ def test_an_open_port_passes_to_another_service(cluster, deployed, commanded):
     assert not rename(cluster, deployed, commanded, {})
 
 
-def test_a_service_keeps_its_own_closed_port(cluster, deployed):
-    ports = [{"target": 5432, "published": "5432"}]
-    project = Project({"name": "shop", "services": {"db": {"image": "x", "ports": ports}}}, "/s")
+def test_a_files_restriction_ends_with_the_old_name(cluster, deployed):
+    assert not rename(cluster, deployed, {}, {}, old_file={CLIENTS: "none"})
+
+
+def test_a_service_that_has_the_port_on_another_node_keeps_it(cluster, deployed):
+    service = {"image": "x", "ports": [{"target": 5432, "published": "5432", "mode": "host"}]}
+    project = Project({"name": "shop", "services": {"db": service, "other": service}}, "/s")
     running = deployed(translate(project, cluster))
     labels_of(running.services["shop_db"].spec)[CLIENTS] = "none"
     assert not translate(project, running).report.errors
