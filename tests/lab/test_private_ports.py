@@ -90,6 +90,10 @@ def test_a_port_that_a_command_has_closed_stays_so_after_a_removal():
             user.run(f"swarm {removal}")
             plan = user.run("swarm deploy -p shop").stdout
             assert not is_open()
+            assert user.run("swarm config ls -q").stdout == ""
+        user.run("swarm deploy -p shop -f other.yaml --prune")
+        user.run("swarm compose -p shop rollback")
+        assert not is_open()
         user.run(re.search(r"to lift them, run: (.*? shop_db)", " ".join(plan.split()))[1])
         user.run("swarm compose -p shop down --remove-orphans")
         assert user.run("swarm config ls -q").stdout == ""

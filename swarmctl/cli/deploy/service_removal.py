@@ -20,8 +20,13 @@ def remove_service(api: Api, service_id: str) -> None:
             annotations=Annotations(name=stored["Name"], labels=stored.get("Labels")),
             endpoint=from_json(EndpointSpec, stored.get("EndpointSpec") or {}),
         )
-        with contextlib.suppress(NotFoundError):
-            api.call("DELETE", path("configs", record_name(stored["Name"]).name))
+        remove_record(api, stored["Name"])
         if record := record_spec(spec):
             api.call("POST", path("configs", "create"), to_json(record))
         api.call("DELETE", path("services", service_id))
+
+
+def remove_record(api: Api, service: str) -> None:
+    """Remove the config with a service's restrictions, if there is one."""
+    with contextlib.suppress(NotFoundError):
+        api.call("DELETE", path("configs", record_name(service).name))

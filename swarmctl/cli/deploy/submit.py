@@ -20,7 +20,7 @@ from swarm.images.reference import is_swarm_image
 from swarm.model import TaskState
 from swarm.reports.rollout import RolloutPhase, RolloutReport, SlotPhase
 from swarmctl.cli.api import Api, path
-from swarmctl.cli.deploy.service_removal import remove_service
+from swarmctl.cli.deploy.service_removal import remove_record, remove_service
 from swarmctl.cli.host_calls import call_host
 from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.registry import registry_auth
@@ -30,6 +30,7 @@ from swarmctl.deploy.files import new_files, set_file_ids
 from swarmctl.deploy.model import ClusterState, FileName, Stack, StackService
 from swarmctl.deploy.pins import pinned_node, remove_first_pin
 from swarmctl.deploy.plan import Action, Step
+from swarmctl.deploy.restriction_record import record_name
 from swarmctl.deploy.restrictions import has_new_record, keep_restrictions
 from swarmctl.deploy.specs import copy_of, runs_once
 
@@ -269,6 +270,8 @@ class Submitter:
         headers = {"X-Registry-Auth": self._login(spec)}
         response = self.api.call("POST", target, to_json(spec), headers)
         _print_warnings(response.get("Warnings") or (), self.stack)
+        if record_name(step.service.name) in self.cluster.files:
+            remove_record(self.api, step.service.name)
 
     def _file_id(self, file: FileName) -> str:
         if file not in self.cluster.files:
