@@ -16,7 +16,7 @@ from swarm.settings.policy import OUTBOUND
 log = structlog.get_logger(component="engines")
 
 _NEVER: Final = "0001-"
-"""The year of the time at which a container has started, if it never has."""
+"""How ``StartedAt`` begins for a container that has never run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

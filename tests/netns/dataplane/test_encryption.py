@@ -93,9 +93,9 @@ class Pair:
         return not self.in_udp or packet[-size - 10 :][:2] == ESP_PORT.to_bytes(2)
 
     def count_on_hosts(self):
-        """Return a function that says how often each host's firewall has seen later packets.
+        """Return a function that says how many packets each host's firewall has seen since.
 
-        Those get their own padding, so that neither late ones nor the nodes' own are counted.
+        Only those that the test sends from now on count. A new padding tells them from all others.
         """
         self.padding = b"#"
         esp = "udp dport 4789 @th,96,32" if self.in_udp else "meta l4proto 50 @th,32,32"
