@@ -40,6 +40,7 @@ BUSY_SECONDS: Final = 1.0
 """Minimum interval between the front process's overload reports, in seconds."""
 
 _BUSY: Final = b"busy"
+_ENDED: Final = "the process that serves the manager's port has ended"
 STOP_SECONDS: Final = 5.0
 
 log = structlog.get_logger(__name__)
@@ -147,7 +148,7 @@ class RemoteListener:
         loop.add_reader(self._control.fileno(), receive)
         try:
             await asyncio.wait({answer})
-            raise HostError("the process that serves the manager's port has ended")
+            raise HostError(_ENDED)
         finally:
             self._running = False
             if not answer.done():
@@ -159,6 +160,8 @@ class RemoteListener:
         try:
             data = json.dumps(command).encode()
             socket.send_fds(self._control, [data], [sock.fileno() for sock in sockets])
+        except ConnectionError as error:
+            raise HostError(_ENDED) from error
         except OSError as error:
             raise HostError(f"the process that serves the manager's port: {error}") from error
 

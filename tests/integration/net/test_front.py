@@ -30,6 +30,17 @@ async def test_the_end_of_the_front_is_noticed_while_it_has_unread_commands(
                 await running
 
 
+async def test_the_end_of_the_front_is_noticed_when_a_command_is_sent(
+    manager: Credentials, tmp_path: Path
+) -> None:
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    theirs.close()
+    with ours:
+        listener = Front(ours).listener(directory=tmp_path, credentials=manager, listen=[])
+        with pytest.raises(HostError, match="has ended"):
+            await listener.run()
+
+
 async def test_the_manager_learns_that_the_front_is_busy(
     manager: Credentials, tmp_path: Path
 ) -> None:
