@@ -199,19 +199,22 @@ def test_mistakes_are_explained(cluster):
 
 
 def test_nodes_remove_only_the_images_that_the_managers_have_dropped(cluster):
-    dropped = push(cluster, "m2", "dropped")
-    create(cluster, "dropped", dropped)
-    await_version(cluster, "dropped", dropped, "1")
-    cluster.swarm("m1", "service", "rm", "dropped")
-    cluster.swarm("m1", "image", "rm", "dropped")
-    assert dropped not in listed(cluster)
-    tag = parse(dropped).local_tag
+    dropped, kept = push(cluster, "m2", "dropped"), push(cluster, "m2", "kept")
+    for name, reference in (("dropped", dropped), ("kept", kept)):
+        create(cluster, name, reference)
+        await_version(cluster, name, reference, "1")
+    cluster.swarm("m1", "service", "rm", "dropped", "kept")
+    dropped_tag, kept_tag = parse(dropped).local_tag, parse(kept).local_tag
+    # An agent also cleans up soon after a download, so look before the image is dropped.
     for host in ("m2", "w1"):
         eventually(lambda host=host: docker(cluster.lab, host, "ps", "-aq"), "")
-        before = tags(cluster, host)
-        assert tag in before
+        assert {dropped_tag, kept_tag} <= tags(cluster, host)
+    cluster.swarm("m1", "image", "rm", "dropped")
+    assert dropped not in listed(cluster)
+    for host in ("m2", "w1"):
         restart(cluster, host)  # an agent cleans up when it starts
-        eventually(lambda host=host: tags(cluster, host), before - {tag})
+        eventually(lambda host=host: dropped_tag in tags(cluster, host), False)
+        assert kept_tag in tags(cluster, host)
 
 
 def check_that_old_images_are_freed(cluster, host, capsys):

@@ -15,6 +15,7 @@ from support.waiting import until
 from manager.clock import Clock
 from manager.cluster import scheduler_leases
 from manager.cluster.changes import BATCH_SIZE
+from manager.dispatcher.keepers import Keepers
 from manager.store.log_format import LEASES_FORMAT
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2
@@ -331,7 +332,9 @@ class TestEmptySlots:
         await site.engine.report(site.session.id, task, TaskState.SHUTDOWN)
         assert await site.place(1, require_empty_slots=True)
 
-    async def test_slot_0_belongs_to_a_node_and_a_down_node_frees_released_slots(self, site):
+    async def test_slot_0_belongs_to_a_node_and_a_down_node_frees_released_slots(
+        self, site, monkeypatch
+    ):
         other = await site.swarm.worker("w2")
         await other.register()
         placements = [site.slot(slot, node_id=other.node_id) for slot in (0, 1)]
@@ -345,8 +348,11 @@ class TestEmptySlots:
         await site.client.release([task.task_id])
         store = site.swarm.manager.store
         stopped_daemon = NodeLease()
-        await store.transact(lambda tx: mark_down(tx, stopped_daemon))
-        assert not await site.place(1, require_empty_slots=True)
+        with monkeypatch.context() as patch:
+            # This worker has no keeper, so the dispatcher's next review would correct the status.
+            patch.setattr(Keepers, "store_reachability", lambda *_: None)
+            await store.transact(lambda tx: mark_down(tx, stopped_daemon))
+            assert not await site.place(1, require_empty_slots=True)
         await store.transact(mark_down)
         assert await site.place(1, require_empty_slots=True)
 
