@@ -13,5 +13,5 @@ pytestmark = pytest.mark.lab
 def test_nodes_are_served_during_the_attack(cluster: Cluster) -> None:
     cluster.network("slots")
     with attack(cluster, "w3", "calls", 40_000):
-        cluster.swarm("w1", "run", "--rm", "--network", "slots", "--", "true")
+        cluster.swarm("w1", "process", "run", "--rm", "--network", "slots", "--", "true")
     cluster.remove_network("slots")

@@ -14,12 +14,12 @@ pytestmark = pytest.mark.lab
 @pytest.fixture(scope="module")
 def prisoner(cluster: Cluster) -> str:
     """A container on the manager, where the most valuable keys are."""
-    cluster.swarm("m1", "run", "-d", "--name", "prisoner", "--", "sleep", "600")
+    cluster.swarm("m1", "process", "run", "-d", "--name", "prisoner", "--", "sleep", "600")
     return "prisoner"
 
 
 def inside(cluster: Cluster, container: str, script: str) -> tuple[int, str]:
-    result = cluster.attempt("m1", "exec", container, "sh", "-c", script)
+    result = cluster.attempt("m1", "process", "exec", container, "sh", "-c", script)
     return result.returncode, result.stdout + result.stderr
 
 
@@ -81,5 +81,5 @@ def test_unusual_system_calls_do_not_exist(cluster: Cluster, prisoner: str) -> N
         f"import ctypes, os; c = ctypes.CDLL(None, use_errno=True); c.syscall({number}, 0, 0, 0);"
     )
     code += "print(os.strerror(ctypes.get_errno()))"  # set_mempolicy, which always succeeds
-    result = cluster.attempt("m1", "exec", prisoner, sys.executable, "-c", code)
+    result = cluster.attempt("m1", "process", "exec", prisoner, sys.executable, "-c", code)
     assert result.stdout == "Function not implemented\n", result.stderr

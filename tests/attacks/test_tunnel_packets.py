@@ -68,7 +68,7 @@ class Target:
         self.vnis = dict(zip(names, vnis, strict=True))
         self.overlay = cluster.address("m1", "target").partition("/")[0]
         exit_address = cluster.swarm(
-            "m1", "exec", "target", "ip", "-4", "-o", "addr", "show", "gw0"
+            "m1", "process", "exec", "target", "ip", "-4", "-o", "addr", "show", "gw0"
         )
         self.exit = exit_address.split()[3].partition("/")[0]
 
@@ -94,7 +94,7 @@ class Target:
             *self.packet("ingress", self.host, ingress, "host"),
             *self.packet("tunnel", self.overlay, container, "overlay"),
         ]
-        inside = self.listen("swarm", "exec", "target", "python3", "-c", LISTEN)
+        inside = self.listen("swarm", "process", "exec", "target", "python3", "-c", LISTEN)
         outside = self.listen(sys.executable, "-c", LISTEN)
         self.send(attacker, prefix, packets)
         end = [str(PORT), b"end".hex()]
@@ -120,8 +120,9 @@ class Target:
 def target(cluster: Cluster) -> Iterator[Target]:
     cluster.network("tunnel")
     cluster.swarm(
-        "m1", "run", "-d", "--name", "target", "--network", "tunnel", "--", "sleep", "600"
-    )
+        "m1", "process", "run", "-d", "--name", "target", "--network", "tunnel",
+        "--", "sleep", "600",
+    )  # fmt: skip
     yield Target(cluster)
     cluster.remove("m1", "target")
     cluster.remove_network("tunnel")

@@ -48,13 +48,16 @@ def test_each_node_uses_the_path_that_it_reports(cluster: Cluster) -> None:
     network_id = cluster.network("paths")
     for host in hosts:
         cluster.swarm(
-            host, "run", "-d", "--name", f"on-{host}", "--network", "paths", "sleep", "600"
-        )
+            host, "process", "run", "-d", "--name", f"on-{host}", "--network", "paths", "sleep",
+            "600",
+        )  # fmt: skip
     address = cluster.address("w2", "on-w2").partition("/")[0]
     slow, fast = (router_netns(lab, host, network_id) for host in hosts)
     wait_until(
         lambda: (
-            not cluster.attempt("m1", "exec", "on-m1", "ping", "-c1", "-W1", address).returncode
+            not cluster.attempt(
+                "m1", "process", "exec", "on-m1", "ping", "-c1", "-W1", address
+            ).returncode
         ),
         seconds=30,
         what="the containers do not reach each other",

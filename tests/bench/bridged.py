@@ -61,12 +61,12 @@ def _ours(lab: Lab) -> dict[str, Route]:
     cluster.swarm(FAR, "join", *_addresses(lab, FAR), *joining)
     lab.await_ready(NEAR, 2)
     cluster.swarm(NEAR, "network", "create", "--attachable", "--opt=overswarm.l2=true", "net1")
-    cluster.swarm(NEAR, "run", "-d", "--name", "client", *IDLE)
+    cluster.swarm(NEAR, "process", "run", "-d", "--name", "client", *IDLE)
     client = conversations.container_netns(lab, NEAR, "client")
     routes = {}
     for path, host in ((SAME, NEAR), (TWO, FAR)):
         name = f"on-{host}"
-        cluster.swarm(host, "run", "-d", "--name", name, *IDLE)
+        cluster.swarm(host, "process", "run", "-d", "--name", name, *IDLE)
         server = conversations.container_netns(lab, host, name)
         routes[path] = Route(client, server, _resolve(client, name))
         wait_until(partial(connects, routes[path]), seconds=60, what=f"{path} does not work")

@@ -124,7 +124,7 @@ def _ours(lab: Lab, stack: ExitStack, folder: Path) -> Routes:
     cluster.network("net1")
     idle, ports = ("--network", "net1", "--", "sleep", "3600"), itertools.count(PORT)
     for kind, (near, far) in NODES.items():
-        cluster.swarm(near, "run", "-d", "--name", "client", *idle)
+        cluster.swarm(near, "process", "run", "-d", "--name", "client", *idle)
         client = conversations.container_netns(lab, near, "client")
         outside, entry = _connect_client(lab, near)
         for host, direct, mesh in ((near, SAME, MESH_SAME), (far, TWO, MESH_OTHER)):

@@ -234,7 +234,7 @@ def json_output(swarm: Callable[..., str], worker: Callable[..., str]) -> set[st
             "-p", "18765:80", "-e", "A=1", "-l", "KEY=1", "--constraint", "node.role==worker",
             "--", "sleep", "600",
         )  # fmt: skip
-        worker("run", "-d", "--name", name, "--network", name, "--", "sleep", "600")
+        worker("process", "run", "-d", "--name", name, "--network", name, "--", "sleep", "600")
         outputs = {
             f"{kind} inspect": swarm(kind, "inspect", target)
             for kind, target in (("node", "self"), ("network", name), ("service", name))
@@ -244,7 +244,7 @@ def json_output(swarm: Callable[..., str], worker: Callable[..., str]) -> set[st
         for command in ("ps", "endpoints", "gossip"):
             outputs[command] = worker(*command.split(), "--format", "json")
     finally:
-        worker("rm", "-f", name)
+        worker("process", "rm", "-f", name)
         swarm("service", "rm", name)
     found = set()
     for command, text in outputs.items():

@@ -224,7 +224,7 @@ def test_swarm_run_on_arm64_permits_no_more_than_docker_run(machines):
         f" $(stat --format %r {device}) $(readlink /proc/self/ns/*)"
     )
     programs = "--volume /usr:/usr:ro --volume /lib:/lib:ro"
-    ours = json.loads(worker.run(f"swarm run --rm -- {probe}"))
+    ours = json.loads(worker.run(f"swarm process run --rm -- {probe}"))
     dockers = json.loads(worker.run(f"docker run --rm --network none {programs} {IMAGE} {probe}"))
     assert f"socket {socket.AF_INET}" in ours["permitted"]
     assert set(ours["permitted"]) - set(dockers["permitted"]) <= ALLOWED_BY_DOCKER_28

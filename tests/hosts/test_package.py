@@ -61,7 +61,7 @@ EXEMPT_FROM_NEEDRESTART = r"""perl -e '
   while (($unit, $restart) = each %{$nrconf{override_rc}}) {
     print "$_=$restart" for grep /$unit/, qw(swarm.service swarmpit.service);
   }'"""
-CONTAINERS = "pgrep -x sleep; swarm ps -q"
+CONTAINERS = "pgrep -x sleep; swarm process ps -q"
 
 
 @pytest.fixture(scope="module")
@@ -129,7 +129,7 @@ def test_a_package_is_installed_upgraded_and_removed(kind, package, host):
         host.run(f"swarm init --advertise-addr {host.address}")  # the daemon already answers
         host.run("swarm network create --attachable blue")
         for name in "ab":
-            host.run(f"swarm run -d --name {name} --network blue -- sleep 3600")
+            host.run(f"swarm process run -d --name {name} --network blue -- sleep 3600")
         if kind is DEB:  # all formats have the same files
             assert_documented(host)
 
@@ -177,7 +177,7 @@ def upgrade_under_traffic(host, kind):
     """The daemon is disabled but running, and must stay so."""
     host.run("systemctl disable swarm.socket swarm.service")
     daemon, containers = host.run(DAEMON), host.run(CONTAINERS)
-    address = host.run("swarm exec a -- getent ahostsv4 b").split()[0]
+    address = host.run("swarm process exec a -- getent ahostsv4 b").split()[0]
     server = host.run("pgrep -o -x sleep")
     # Each ping waits for its answer, so none is in flight at the end.
     host.run(
@@ -223,4 +223,4 @@ def install_without_optional_packages(host):
         assert "libbpf" not in host.attempt("swarm doctor").stdout
         advice = "apt-get install conmon crun tini"
         assert advice in host.attempt("swarm doctor").stdout
-        assert advice in host.attempt("swarm run --rm -- echo").stdout
+        assert advice in host.attempt("swarm process run --rm -- echo").stdout

@@ -154,7 +154,7 @@ def test_locked_managers_are_upgraded_in_turn(package, last_package, host_image,
         m1.run("swarm service create -d --name single --constraint node.hostname==m2 -- sleep 9999")
         m1.run("swarm update --dispatcher-heartbeat 4s")
         m1.until("swarm service ls --filter name=single", "1/1")
-        single = m2.run("swarm ps -q")
+        single = m2.run("swarm process ps -q")
 
         output = controller.play("upgrade", hosts, fails=True)
         assert "This swarm uses autolock" in output
@@ -178,7 +178,7 @@ def test_locked_managers_are_upgraded_in_turn(package, last_package, host_image,
         output = controller.play("upgrade", hosts)
         assert re.findall(r"package\.yml for (\w+)", output) == ["m3", "m1"], "the leader is last"
         assert m1.run(HEARTBEAT) == "4"
-        assert m2.run("swarm ps -q") == single
+        assert m2.run("swarm process ps -q") == single
         assert {host.run("swarm info --format {{.Version}}") for host in hosts} == {VERSION}
         assert [host.run(WEB) for host in hosts] == containers
         assert len(list(controller.home.glob("backups/*.backup"))) == 4

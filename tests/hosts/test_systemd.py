@@ -74,7 +74,7 @@ def before_upgrades(bare_hosts, package, last_package):
         host.until("docker network inspect blue")
         host.run(f"docker run -d --restart always --name on-{host.name} --network blue {SERVER}")
         host.run(f"docker run -d --restart always --name unrelated -p 8000:80 {SERVER}")
-        host.run("swarm run -d --name process --network blue -- sleep 3600")
+        host.run("swarm process run -d --name process --network blue -- sleep 3600")
     assert_working(manager, worker)
     return manager, worker
 
@@ -83,7 +83,9 @@ def before_upgrades(bare_hosts, package, last_package):
 def upgrades(before_upgrades, controller, debian):
     """Upgrade both packages and the worker's Debian; return the containers before and after."""
     manager, worker = before_upgrades
-    containers = "docker inspect -f '{{.State.Pid}}' $(docker ps -q); pgrep -x sleep; swarm ps -q"
+    containers = (
+        "docker inspect -f '{{.State.Pid}}' $(docker ps -q); pgrep -x sleep; swarm process ps -q"
+    )
     before = {host.name: sorted(host.run(containers).split()) for host in before_upgrades}
     controller.play("upgrade", before_upgrades, overswarm_backup_passphrase=PASSPHRASE)
     assert changes(controller.play("install", before_upgrades)) == 0
@@ -92,7 +94,7 @@ def upgrades(before_upgrades, controller, debian):
     assert_working(manager, worker)
     after = {host.name: sorted(host.run(containers).split()) for host in before_upgrades}
     for host in before_upgrades:
-        host.run("swarm rm -f process")
+        host.run("swarm process rm -f process")
     if debian == "13":
         worker.run("systemctl restart docker")  # the upgrade leaves the earlier engine running
         assert_working(manager, worker)
@@ -354,4 +356,4 @@ def test_the_daemon_comes_before_containers_on_an_overloaded_host(machines):
     assert host.run("systemctl show --value -p CPUWeight system.slice") == "500"
     for unit in ("swarm", "docker", "containerd", "system.slice"):
         assert int(host.run(f"systemctl show --value -p MemoryMin {unit}")) > 0
-    assert host.run("swarm run --rm -- cat /proc/self/oom_score_adj") == "0"
+    assert host.run("swarm process run --rm -- cat /proc/self/oom_score_adj") == "0"

@@ -150,7 +150,9 @@ def streams(hosts):
     hosts.until(FOLLOWER, ("service", "logs", "--raw", "quiet"), "hello")
     task = hosts.docker(FOLLOWER, "service", "ps", "-q", "--no-trunc", "quiet")
     container = f"/containers/quiet.1.{task}"
-    started = hosts.lab.run(FOLLOWER, "swarm", "run", "-d", "--name", "plain", "--", *QUIET)
+    started = hosts.lab.run(
+        FOLLOWER, "swarm", "process", "run", "-d", "--name", "plain", "--", *QUIET
+    )
     assert started.returncode == 0, started.stderr
     over_http = {
         "GET /ui/state": b"quiet",

@@ -63,7 +63,7 @@ def running(mixed: Mixed, host: str) -> str:
     """The names of the containers on a host."""
     if host in mixed.engines:
         return mixed[host].docker("ps", "-a", "--format", "{{.Names}}")
-    return mixed.cluster.swarm(host, "ps", "-a", "--format", "{{.Names}}")
+    return mixed.cluster.swarm(host, "process", "ps", "-a", "--format", "{{.Names}}")
 
 
 def pages(mixed: Mixed, host: str, name: str, url: str, count: int) -> set[str]:

@@ -174,7 +174,8 @@ def test_a_megabyte_arrives_whole_on_an_engine(mixed: Mixed, network: str) -> No
     )
     assert received.returncode == 0, received.stderr
     eventually(
-        lambda: mixed.cluster.swarm("w1", "logs", "source").split(), received.stdout.split()[:2]
+        lambda: mixed.cluster.swarm("w1", "process", "logs", "source").split(),
+        received.stdout.split()[:2],
     )
     assert mixed.execute("d2", "sink", "cat", "/sys/class/net/eth0/mtu").stdout.strip() == "1450"
 
@@ -192,7 +193,7 @@ def test_a_requested_address_is_given_once(mixed: Mixed) -> None:
             assert wish in refused.stderr
             assert "deadline exceeded" not in refused.stderr, "Docker's own 20 s limit has ended it"
         refused = mixed.cluster.attempt(
-            "w1", "run", "--network", "fixednet", "--ip", "172.31.7.77", "--", "true"
+            "w1", "process", "run", "--network", "fixednet", "--ip", "172.31.7.77", "--", "true"
         )
         assert "172.31.7.77" in refused.stderr
     finally:

@@ -96,7 +96,7 @@ def test_names_pages_and_tables_across(theirs: Mixed, overlay: str) -> None:
 
 
 def test_a_plain_namespace_on_dockers_network(theirs: Mixed, overlay: str) -> None:
-    """``swarm attach`` and ``detach`` connect an existing namespace to Docker's network."""
+    """``swarm process attach`` and ``detach`` connect an existing namespace to Docker's network."""
     theirs.idle("d1", "host", overlay)
     lab = theirs.cluster.lab
     argv, environment = lab.argv("w1", ("unshare", "--net", "sleep", "1000"))
@@ -110,10 +110,11 @@ def test_a_plain_namespace_on_dockers_network(theirs: Mixed, overlay: str) -> No
                 what=lambda: "unshare does not happen",
             )
             theirs.cluster.swarm(
-                "w1", "attach", "--pid", str(foreign.pid), "--network", overlay, "--name", "bare"
-            )
+                "w1", "process", "attach", "--pid", str(foreign.pid), "--network", overlay,
+                "--name", "bare",
+            )  # fmt: skip
             theirs.eventually_pings("d1", "host", "bare")
-            theirs.cluster.swarm("w1", "detach", "bare")
+            theirs.cluster.swarm("w1", "process", "detach", "bare")
             wait_until(
                 lambda: not theirs.resolves("d1", "host", "bare"),
                 seconds=60,
@@ -137,9 +138,13 @@ def test_what_a_worker_may_not_do(theirs: Mixed) -> None:
     boss = theirs["d1"]
     boss.docker("network", "create", "-d", "overlay", "shut")
     try:
-        error = theirs.cluster.refused("w1", "run", "--network", "shut", "--", "true", status=125)
+        error = theirs.cluster.refused(
+            "w1", "process", "run", "--network", "shut", "--", "true", status=125
+        )
         assert "network shut not manually attachable" in error
-        error = theirs.cluster.refused("w1", "run", "--network", "nosuch", "--", "true", status=125)
+        error = theirs.cluster.refused(
+            "w1", "process", "run", "--network", "nosuch", "--", "true", status=125
+        )
         assert "network nosuch not found" in error
     finally:
         boss.docker("network", "rm", "shut")
@@ -212,7 +217,7 @@ def test_drain_and_labels_of_our_node(theirs: Mixed, overlay: str) -> None:
     boss = theirs["d1"]
 
     def refusal() -> str:
-        words = ("run", "--rm", "--network", overlay, "--", "true")
+        words = ("process", "run", "--rm", "--network", overlay, "--", "true")
         return theirs.cluster.attempt("w1", *words).stderr
 
     boss.docker("node", "update", "--availability", "drain", "--label-add", "kind=ours", "w1")
@@ -236,7 +241,7 @@ def test_leave_and_come_again(theirs: Mixed, overlay: str) -> None:
     assert theirs.cluster.swarm("w2", "leave") == "Node left the swarm.\n"
     try:
         assert theirs.cluster.swarm("w2", "info", "--format", "{{.Swarm}}").strip() == "inactive"
-        refused = theirs.cluster.attempt("w2", "run", "--network", overlay, "--", "true")
+        refused = theirs.cluster.attempt("w2", "process", "run", "--network", overlay, "--", "true")
         assert refused.returncode == 125
         assert theirs.pings("w1", "stays", "stays"), "the others are not disturbed"
         boss.docker("node", "rm", "--force", old)

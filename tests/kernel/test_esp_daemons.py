@@ -243,7 +243,7 @@ def test_ipv6_another_port_a_reboot_and_a_small_path_mtu(lab):
         site.transfer()
         assert site.ping(*PAIR, size=1336) == 1
     assert kinds["esp"] == kinds["fragment"] == 0
-    assert lab.run("w1", "swarm", "rm", "-f", "rebootedw1").returncode == 0
+    assert lab.run("w1", "swarm", "process", "rm", "-f", "rebootedw1").returncode == 0
     listings = f"ip link; nft list tables; ls {lab.state.run_dir('w1')}/netns"
     leftovers = f"{{ {listings}; }} | sed -En '/ovesp|overswarm-esp|ipsec/p'"
     eventually(lambda: site.sh("w1", leftovers), "", seconds=SECONDS)

@@ -62,7 +62,7 @@ def test_an_old_backup_is_restored_at_a_new_address(tmp_path: Path) -> None:
         assert "not a swarm manager" in listing.stderr
         lab.join("w3", lab.state.require("m1").address, tokens["worker"])
         eventually(lambda: running_on(cluster, "m1", "only"), ["w1"])
-        replica = cluster.swarm("w1", "ps", "-q", "--filter", "name=only")
+        replica = cluster.swarm("w1", "process", "ps", "-q", "--filter", "name=only")
         for host in ("w1", "w2"):
             eventually(partial(key_clock, lab, host), last_clock, seconds=120)
         trial = new("restore", "--dry-run", str(backup), *secret)
@@ -95,11 +95,11 @@ def test_an_old_backup_is_restored_at_a_new_address(tmp_path: Path) -> None:
         assert cluster.address("w2", "late") == late
         assert cluster.eventually_executes("w1", "web", *fetch("late"))
         assert cluster.eventually_executes("w2", "late", *fetch("only"))
-        assert cluster.swarm("w1", "ps", "-q", "--filter", "name=only") == replica
+        assert cluster.swarm("w1", "process", "ps", "-q", "--filter", "name=only") == replica
 
         new("node", "rm", "--force", "m1", removed)
         eventually(lambda: running_on(cluster, "new", "only"), ["w1"])
-        assert replica not in cluster.swarm("w1", "ps", "-q")
+        assert replica not in cluster.swarm("w1", "process", "ps", "-q")
         cluster.swarm("w3", "leave", "--force")
         lab.join("w3", lab.state.require("new").address, tokens["worker"])
         eventually(partial(key_clock, lab, "w1"), lambda clock: clock > last_clock)

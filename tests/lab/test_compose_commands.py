@@ -210,9 +210,9 @@ def _check_advice(sh):
 
     for command, status in {"ps a": 1, "logs talk_a": 1, "exec a true": 125, "stop a": 1}.items():
         hint = f"use 'swarm compose -p talk {command.split()[0]} a'"
-        assert hint in sh(f"swarm {command}", status)
-    assert "use 'swarm compose -p talk run a'" in sh("swarm run --rm a || true")
-    assert "service" not in sh("swarm logs absent", 1)
+        assert hint in sh(f"swarm process {command}", status)
+    assert "use 'swarm compose -p talk run a'" in sh("swarm process run --rm a || true")
+    assert "service" not in sh("swarm process logs absent", 1)
 
 
 def test_every_command_and_flag_of_compose_works_or_has_an_alternative():

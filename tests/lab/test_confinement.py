@@ -1,4 +1,4 @@
-"""Containers of ``swarm run`` may do nothing that those of ``docker run`` may not."""
+"""Containers of ``swarm process run`` may do nothing that those of ``docker run`` may not."""
 
 from __future__ import annotations
 
@@ -100,9 +100,9 @@ def test_an_upgrade_confines_containers_as_docker_does(old_host, volumes, disk) 
     def secret() -> str:
         return lab.run("m1", "swarm", "service", "exec", "db", "cat", "/run/secrets/key").stdout
 
-    faults = beyond_docker(swarm("run", "--rm", *volumes, "--", *probe))
+    faults = beyond_docker(swarm("process", "run", "--rm", *volumes, "--", *probe))
     assert {"read device /dev/disk", "write device /dev/disk", "write /ro/sub mount"} <= faults
-    swarm("run", "-d", "--name=box", "--", "sleep", "1000")
+    swarm("process", "run", "-d", "--name=box", "--", "sleep", "1000")
     swarm("service", "create", "--name=plain", "--", "sleep", "1000")
     docker("secret", "create", "key", "-", stdin="hush")
     docker(
@@ -115,10 +115,10 @@ def test_an_upgrade_confines_containers_as_docker_does(old_host, volumes, disk) 
     upgrade(lab, "m1")
     lab.await_ready("m1", 1)
     for options in ((), ("--read-only",)):
-        report = swarm("run", "--rm", *volumes, *options, "--", *probe)
+        report = swarm("process", "run", "--rm", *volumes, *options, "--", *probe)
         assert beyond_docker(report, *options) == set(), options
-    swarm("run", "-d", "--name=new", *volumes, "--", "sleep", "1000")
-    report = swarm("exec", "new", *probe)
+    swarm("process", "run", "-d", "--name=new", *volumes, "--", "sleep", "1000")
+    report = swarm("process", "exec", "new", *probe)
     assert beyond_docker(report) == set()
     assert f"socket {1 << 32 | socket.AF_VSOCK}" not in json.loads(report)["permitted"]
 

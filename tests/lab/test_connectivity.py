@@ -35,12 +35,12 @@ def assert_nothing_is_left(cluster: Cluster) -> None:
     assert "connectivity" not in cluster.swarm("m1", "service", "ls")
     assert "connectivity" not in cluster.swarm("m1", "network", "ls")
     for host in cluster.lab.state.hosts:
-        assert "connectivity" not in cluster.swarm(host, "ps")
+        assert "connectivity" not in cluster.swarm(host, "process", "ps")
     # Nodes delete an ended container when they hear that its task is gone.
     wait_until(
         lambda: (
             not any(
-                "connectivity" in cluster.swarm(host, "ps", "-a")
+                "connectivity" in cluster.swarm(host, "process", "ps", "-a")
                 for host in cluster.lab.state.hosts
             )
         ),
@@ -141,7 +141,7 @@ def test_a_node_that_dies_meanwhile_does_not_hide_the_results(has_keeper) -> Non
         lab.start("w1")
         cluster = Cluster(lab)
         wait_until(
-            lambda: "connectivity" not in cluster.swarm("w1", "ps"),
+            lambda: "connectivity" not in cluster.swarm("w1", "process", "ps"),
             seconds=60,
             what="the container still runs",
         )

@@ -34,8 +34,9 @@ def test_a_cluster_is_healthy_and_the_bundle_has_no_secrets(
     cluster.network("doc-a")
     secret = "hunter2hunter2"
     cluster.swarm(
-        "m1", "run", "-d", "--name", "doc", "--network", "doc-a", "-e", f"X={secret}", "sleep", "99"
-    )
+        "m1", "process", "run", "-d", "--name", "doc", "--network", "doc-a", "-e", f"X={secret}",
+        "sleep", "99",
+    )  # fmt: skip
     # After a stall of the machine, gossip's health score needs some probes to recover.
     checks = eventually(
         lambda: examine(cluster, "m1", "--bundle", str(tmp_path / "report.tar.gz")),

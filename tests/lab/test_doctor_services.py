@@ -412,7 +412,7 @@ def test_closed_paths_raise_no_alarm_and_nobody_sees_the_packets(site, extra):
     cluster.network("audit", "--label=overswarm.policy=audit")
     cluster.network("inner", "--internal", "--label=overswarm.policy=open")
     networks = [f"--network={name}" for name in ("strict", "audit", "inner")]
-    cluster.swarm("m1", "run", "-d", "--name=guest", *networks, "--", "sleep", "900")
+    cluster.swarm("m1", "process", "run", "-d", "--name=guest", *networks, "--", "sleep", "900")
 
     def create(name, *options):
         place = "--constraint=node.hostname==w1"
@@ -439,7 +439,9 @@ def test_closed_paths_raise_no_alarm_and_nobody_sees_the_packets(site, extra):
         assert_lines(site.doctor("open").problems, "warning published *8090/udp of open on w1*")
 
     # A real connection shows that both records work, and are up to date.
-    cluster.attempt("m1", "exec", "guest", *PROGRAM, "fetch", "--timeout=1", "http://open.strict/")
+    cluster.attempt(
+        "m1", "process", "exec", "guest", *PROGRAM, "fetch", "--timeout=1", "http://open.strict/"
+    )
     flows = eventually(
         lambda: cluster.swarm("m1", "flows", "--format=json"), lambda it: "open" in it
     )

@@ -42,12 +42,12 @@ def test_firewalls_of_engine_and_daemon_coexist(hosts: Engines, host: str, other
     hosts.run(host, "theirs", "-p", "8081:8080")
     hosts.cluster.network("out")
     hosts.cluster.swarm(
-        host, "run", "-d", "--name", "ours", "--network", "out", "-p", "8082:8080", "--",
+        host, "process", "run", "-d", "--name", "ours", "--network", "out", "-p", "8082:8080", "--",
         *PROGRAM, "serve", "8080",
     )  # fmt: skip
     try:
         hosts.docker(host, "run", "--rm", IMAGE, "ping", "-c1", "-W2", outside)
-        hosts.cluster.swarm(host, "exec", "ours", "ping", "-c1", "-W2", outside)
+        hosts.cluster.swarm(host, "process", "exec", "ours", "ping", "-c1", "-W2", outside)
         for port in ("8081", "8082"):
             page = hosts.eventually_fetches(other, f"http://{hosts.address(host)}:{port}/")
             assert page.startswith("hello from")
@@ -85,7 +85,7 @@ def test_containers_of_two_engines_and_ours_share_a_network(hosts: Engines, blue
             assert hosts.page("m1", "client", name).startswith("hello from")
         assert hosts.page("w1", "web", "ours").startswith("hello from")
         fetch = (*PROGRAM, "fetch", "http://web:8080/")
-        assert hosts.cluster.swarm("m1", "exec", "ours", *fetch).startswith("hello from")
+        assert hosts.cluster.swarm("m1", "process", "exec", "ours", *fetch).startswith("hello from")
         assert hosts.eventually_fetches("m1", f"http://{hosts.address('w1')}:8083/")
     finally:
         hosts.cluster.remove("m1", "ours")

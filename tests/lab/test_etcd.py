@@ -220,7 +220,7 @@ def test_without_etcd_containers_go_on_and_answers_say_so(hosts: tuple[Lab, Etcd
         refused = cluster.refused("m1", *words)
         assert "etcd is not responding" in refused
         assert "All networks and containers continue to work" in refused
-    assert "hello from" in cluster.swarm("m2", "exec", "client", *fetch)
+    assert "hello from" in cluster.swarm("m2", "process", "exec", "client", *fetch)
     for member in etcd.members:
         member.start()
     await_managers(lab, "m1", 3)

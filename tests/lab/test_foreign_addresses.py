@@ -71,8 +71,9 @@ def site_with(cluster, *flags):
     for host, name, number in (("w1", "fa-client", 21), ("w2", "fa-vpn", 22)):
         addresses = (f"--ip=10.61.0.{number}", f"--ip6=fd61::{number}")
         cluster.swarm(
-            host, "run", "-d", "--name", name, "--network=fa-lan", *addresses, "sleep", "900"
-        )
+            host, "process", "run", "-d", "--name", name, "--network=fa-lan", *addresses, "sleep",
+            "900",
+        )  # fmt: skip
     try:
         site = Site(cluster)
         assert {hop.status for hop in site.works("fa-vpn") if hop.name != "process"} == {"ok"}

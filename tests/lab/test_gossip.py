@@ -135,7 +135,7 @@ def test_names_are_correct_after_churn(five: Cluster) -> None:
         for host in HOSTS:
             left = [name for each, name in created if each == host]
             if left:
-                five.attempt(host, "rm", "-f", *left)
+                five.attempt(host, "process", "rm", "-f", *left)
     await_names(five, {name: [] for name in names}, SECONDS)
 
 
@@ -332,8 +332,9 @@ def test_listen_advertised_and_data_path_address_may_differ() -> None:
         cluster.network(NETWORK)
         cluster.serve("w1", "web", NETWORK)
         cluster.swarm(
-            "m1", "run", "-d", "--name", "peer", "--network", NETWORK, "--", "sleep", "600"
-        )
+            "m1", "process", "run", "-d", "--name", "peer", "--network", NETWORK,
+            "--", "sleep", "600",
+        )  # fmt: skip
         page = cluster.eventually_fetches("m1", NETWORK, "http://web:8080/")
         assert page.startswith("hello from")
         members = {each["Address"]: each["State"] for each in status(cluster, "m1")["Members"]}
@@ -341,5 +342,5 @@ def test_listen_advertised_and_data_path_address_may_differ() -> None:
         with lab.client("m1") as client:
             remote = client.local.ListEndpoints(local_pb2.ListEndpointsRequest(), timeout=10).remote
         assert {endpoint.vtep for endpoint in remote} == {data_path["w1"]}
-        page = cluster.swarm("m1", "exec", "peer", *PROGRAM, "fetch", "http://web:8080/")
+        page = cluster.swarm("m1", "process", "exec", "peer", *PROGRAM, "fetch", "http://web:8080/")
         assert page.startswith("hello from")

@@ -51,4 +51,6 @@ def test_ports_and_outbound_access() -> None:
                     what=lambda address=address: f"{address}: {error()}",
                 )
         cluster.network("plain")
-        cluster.swarm("w1", "run", "--network", "plain", "--", "python3", "-c", HTTP_CLIENT, entry)
+        cluster.swarm(
+            "w1", "process", "run", "--network", "plain", "--", "python3", "-c", HTTP_CLIENT, entry
+        )

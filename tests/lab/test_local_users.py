@@ -51,7 +51,7 @@ def lab(request):
                 "--network=blue", "--stop-signal=KILL", IMAGE, "sleep", "1000",
             )  # fmt: skip
             eventually(lambda: docker("m1", "service", "ls", "--format={{.Replicas}}"), "1/1")
-            box = ("run", "-d", "--name=box", "--network=blue", "--", "sleep", "1000")
+            box = ("process", "run", "-d", "--name=box", "--network=blue", "--", "sleep", "1000")
             assert lab.run("m1", "swarm", *box).returncode == 0
             yield lab
         finally:
@@ -97,17 +97,17 @@ def test_the_doctor_marks_what_a_user_may_not_check(lab, swarm, group: str) -> N
 
 def test_only_its_group_can_use_swarm(lab, swarm) -> None:
     for command, expected in {
-        "ps": "box",
+        "process ps": "box",
         "node ls": "Leader",
         "service scale -d db=1": "db",
-        "run --rm -- echo hello": "hello",
+        "process run --rm -- echo hello": "hello",
         "service exec db cat /run/secrets/key": "hush",
         f"image push {IMAGE}": "overswarm.invalid/",
     }.items():
         result = lab.run("m1", *as_member(SWARM_GROUP), *swarm, *command.split())
         assert expected in result.stdout, result.stderr
     for group in ("docker", "nogroup"):
-        result = lab.run("m1", *as_member(group), *swarm, "ps")
+        result = lab.run("m1", *as_member(group), *swarm, "process", "ps")
         assert "permission denied on the daemon's socket" in result.stderr
 
 
@@ -176,7 +176,7 @@ def test_unix_sockets_are_closed_to_users_and_containers(lab) -> None:
     script = 'for path; do if [ -S "$path" ] && [ -w "$path" ]; then echo "$path"; fi; done'
     writable = ("sh", "-c", script, "sh", *names)
     assert "swarm.sock" in lab.run("m1", *writable).stdout
-    for client in (as_member("nogroup"), ("swarm", "exec", "box")):
+    for client in (as_member("nogroup"), ("swarm", "process", "exec", "box")):
         result = lab.run("m1", *client, *writable)
         assert (result.returncode, result.stdout) == (0, "")
 
@@ -198,13 +198,15 @@ def test_only_the_metrics_port_answers_in_plain_text(lab) -> None:
 
 def test_a_containers_files_have_the_usual_modes(lab) -> None:
     script = "umask; stat -c %a / /etc /etc/ssl/certs /etc/hosts /etc/resolv.conf /var/tmp"
-    result = lab.run("m1", "swarm", "exec", "-u", "nobody", "box", "sh", "-c", script)
+    result = lab.run("m1", "swarm", "process", "exec", "-u", "nobody", "box", "sh", "-c", script)
     assert result.stdout.split() == ["0022", "755", "755", "755", "644", "644", "1777"]
 
 
 def test_a_container_cannot_fill_the_run_directory(lab) -> None:
-    devices = lab.run("m1", "swarm", "exec", "box", "stat", "-c%d", "/", "/etc/hosts").stdout
+    devices = lab.run(
+        "m1", "swarm", "process", "exec", "box", "stat", "-c%d", "/", "/etc/hosts"
+    ).stdout
     (device,) = set(map(int, devices.split()))
     assert device != lab.state.run_dir("m1").stat().st_dev
-    pages = int(lab.run("m1", "swarm", "exec", "box", "stat", "-f", "-c%b", "/").stdout)
+    pages = int(lab.run("m1", "swarm", "process", "exec", "box", "stat", "-f", "-c%b", "/").stdout)
     assert pages == pytest.approx(os.sysconf("SC_PHYS_PAGES") / 5, rel=0.01)

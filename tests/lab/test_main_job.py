@@ -63,7 +63,9 @@ def test_a_page_crosses_hosts_by_name_over_vxlan(cluster: Cluster) -> None:
     assert page.startswith("hello from ")
     # The client's own address reaches the server: it is the one after the manager gave web-b its.
     assert page.split()[-1].rsplit(".", 1)[0] == address.rsplit(".", 1)[0]
-    cluster.swarm("w2", "run", "-d", "--name", "idle-b", "--network", "net-b", "--", "sleep", "60")
+    cluster.swarm(
+        "w2", "process", "run", "-d", "--name", "idle-b", "--network", "net-b", "--", "sleep", "60"
+    )
     for host in ("w1", "w2"):
         with cluster.lab.client(host) as client:
             from swarm.api.overswarm.v1 import local_pb2
@@ -85,29 +87,20 @@ def test_full_size_packets_cross_hosts(cluster: Cluster) -> None:
     """A megabyte crosses in full-size segments: the container's MTU fits the path."""
     cluster.network("net-c")
     cluster.swarm(
-        "w1",
-        "run",
-        "-d",
-        "--name",
-        "give-c",
-        "--network",
-        "net-c",
-        "--",
-        *PROGRAM,
-        "send",
-        "9000",
-        "--seconds",
-        "0.3",
-        "--rate",
-        "10000000",
-    )
+        "w1", "process", "run", "-d", "--name", "give-c", "--network", "net-c",
+        "--", *PROGRAM, "send", "9000", "--seconds", "0.3", "--rate", "10000000",
+    )  # fmt: skip
     address = cluster.address("w1", "give-c")
     await_listener(cluster.process_directory("w1", "give-c"), 9000)
     cluster.start_client("w2", "take-c", "net-c", address)
-    mtu = cluster.swarm("w1", "exec", "give-c", "cat", "/sys/class/net/eth0/mtu")
+    mtu = cluster.swarm("w1", "process", "exec", "give-c", "cat", "/sys/class/net/eth0/mtu")
     assert int(mtu) == 1450
-    received = cluster.swarm("w2", "exec", "take-c", *PROGRAM, "receive", address, "9000")
-    eventually(lambda: cluster.swarm("w1", "logs", "give-c").split(), received.split()[:2])
+    received = cluster.swarm(
+        "w2", "process", "exec", "take-c", *PROGRAM, "receive", address, "9000"
+    )
+    eventually(
+        lambda: cluster.swarm("w1", "process", "logs", "give-c").split(), received.split()[:2]
+    )
     cluster.remove("w1", "give-c")
     cluster.remove("w2", "take-c")
     cluster.remove_network("net-c")
@@ -117,9 +110,12 @@ def test_closed_network_refuses_a_standalone_container(cluster: Cluster) -> None
     """Without --attachable a container is refused with the reason, and nothing of it stays."""
     cluster.swarm("m1", "network", "create", "closed-d")
     for host in ("m1", "w1"):
-        run = ("run", "--rm", "--name", "refused-d", "--network", "closed-d", "--", "true")
+        run = (
+            "process", "run", "--rm", "--name", "refused-d", "--network", "closed-d",
+            "--", "true",
+        )  # fmt: skip
         assert "attach" in cluster.refused(host, *run, status=125)
-        assert "refused-d" not in cluster.swarm(host, "ps", "-a")
+        assert "refused-d" not in cluster.swarm(host, "process", "ps", "-a")
     cluster.remove_network("closed-d")
 
 
@@ -133,25 +129,15 @@ def test_networks_are_apart_and_a_container_may_be_on_two(cluster: Cluster) -> N
     for target in ("web-f", address):
         assert cluster.fetch("w1", "net-e", f"http://{target}:8080/", timeout=1).returncode == 1
     cluster.swarm(
-        "w1",
-        "run",
-        "-d",
-        "--name",
-        "both",
-        "--network",
-        "net-e",
-        "--network",
-        "net-f",
-        "--",
-        "sleep",
-        "100",
-    )
+        "w1", "process", "run", "-d", "--name", "both", "--network", "net-e", "--network", "net-f",
+        "--", "sleep", "100",
+    )  # fmt: skip
     for target in ("web-e", "web-f"):
         page = cluster.eventually_executes(
             "w1", "both", *PROGRAM, "fetch", f"http://{target}:8080/"
         )
         assert page.startswith("hello from")
-    links = cluster.swarm("w1", "exec", "both", "ls", "/sys/class/net").split()
+    links = cluster.swarm("w1", "process", "exec", "both", "ls", "/sys/class/net").split()
     assert {"eth0", "eth1", "lo"} <= set(links)
     cluster.remove("w1", "web-e", "both")
     cluster.remove("w2", "web-f")
@@ -175,26 +161,18 @@ def test_a_requested_address_is_given_or_refused(cluster: Cluster) -> None:
     """--ip gives exactly that address, once."""
     cluster.network("net-i", "--subnet", "172.30.9.0/24")
     cluster.swarm(
-        "w1",
-        "run",
-        "-d",
-        "--name",
-        "fixed",
-        "--network",
-        "net-i",
-        "--ip",
+        "w1", "process", "run", "-d", "--name", "fixed", "--network", "net-i", "--ip",
         "172.30.9.77",
-        "--",
-        "sleep",
-        "100",
-    )
+        "--", "sleep", "100",
+    )  # fmt: skip
     assert cluster.address("w1", "fixed") == "172.30.9.77"
     error = cluster.refused(
-        "w2", "run", "--network", "net-i", "--ip", "172.30.9.77", "--", "true", status=125
-    )
+        "w2", "process", "run", "--network", "net-i", "--ip", "172.30.9.77",
+        "--", "true", status=125,
+    )  # fmt: skip
     assert "172.30.9.77" in error
     error = cluster.refused(
-        "w2", "run", "--network", "net-i", "--ip", "10.9.9.9", "--", "true", status=125
+        "w2", "process", "run", "--network", "net-i", "--ip", "10.9.9.9", "--", "true", status=125
     )
     assert "10.9.9.9" in error
     cluster.remove("w1", "fixed")
@@ -220,7 +198,7 @@ def test_foreign_namespaces_are_attached_and_detached(cluster: Cluster) -> None:
 
             wait_until(separate, seconds=10, what=lambda: "unshare does not happen")
             endpoint = cluster.swarm(
-                "w1", "attach", "--pid", pid, "--network", "net-j", "--name", "guest"
+                "w1", "process", "attach", "--pid", pid, "--network", "net-j", "--name", "guest"
             ).strip()
             assert len(endpoint) == 64
             listed = [
@@ -235,7 +213,7 @@ def test_foreign_namespaces_are_attached_and_detached(cluster: Cluster) -> None:
                 lambda: cluster.lab.run("w1", "nsenter", f"--net={path}", *PROGRAM, "fetch", url),
                 lambda result: result.stdout.startswith("hello from"),
             )
-            cluster.swarm("w1", "detach", "guest")
+            cluster.swarm("w1", "process", "detach", "guest")
             left = cluster.swarm("w1", "endpoints", "--format", "{{.Name}}").split()
             assert "guest" not in left
         finally:
@@ -248,28 +226,15 @@ def test_agent_killed_during_a_transfer(cluster: Cluster) -> None:
     """SIGKILL to the agent, then a restart: every byte of a running transfer arrives, in order."""
     cluster.network("net-k")
     cluster.swarm(
-        "w1",
-        "run",
-        "-d",
-        "--name",
-        "give-k",
-        "--network",
-        "net-k",
-        "--",
-        *PROGRAM,
-        "send",
-        "9000",
-        "--seconds",
-        "4",
-        "--rate",
-        "10000000",
-    )
+        "w1", "process", "run", "-d", "--name", "give-k", "--network", "net-k",
+        "--", *PROGRAM, "send", "9000", "--seconds", "4", "--rate", "10000000",
+    )  # fmt: skip
     address = cluster.address("w1", "give-k")
     sender = cluster.process_directory("w1", "give-k")
     await_listener(sender, 9000)
     cluster.start_client("w2", "take-k", "net-k", address)
     argv, environment = cluster.lab.argv(
-        "w2", ("swarm", "exec", "take-k", *PROGRAM, "receive", address, "9000")
+        "w2", ("swarm", "process", "exec", "take-k", *PROGRAM, "receive", address, "9000")
     )
     established = re.compile(rf":{9000:04X} \w+:\w+ 01 ")
     with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE, text=True) as transfer:
@@ -281,9 +246,9 @@ def test_agent_killed_during_a_transfer(cluster: Cluster) -> None:
         finally:
             transfer.kill()
     assert output
-    eventually(lambda: cluster.swarm("w1", "logs", "give-k").split(), output.split()[:2])
+    eventually(lambda: cluster.swarm("w1", "process", "logs", "give-k").split(), output.split()[:2])
     # The restarted agent knows its containers, answers for them, and works on.
-    assert "give-k" in cluster.swarm("w1", "ps", "-a", "--format", "{{.Names}}").split()
+    assert "give-k" in cluster.swarm("w1", "process", "ps", "-a", "--format", "{{.Names}}").split()
     cluster.lab.await_ready("m1", 3)
     cluster.serve("w1", "web-k", "net-k")
     cluster.eventually_fetches("w2", "net-k", "http://web-k:8080/")
@@ -298,7 +263,9 @@ def test_manager_killed_and_restarted_keeps_everything(cluster: Cluster) -> None
     address = cluster.serve("w1", "web-l", "net-l")
     cluster.start_client("w2", "peer-l", "net-l", address)
     cluster.lab.kill("m1", manager_only=True)
-    page = cluster.swarm("w2", "exec", "peer-l", *PROGRAM, "fetch", f"http://{address}:8080/")
+    page = cluster.swarm(
+        "w2", "process", "exec", "peer-l", *PROGRAM, "fetch", f"http://{address}:8080/"
+    )
     assert page.startswith("hello from")
     cluster.lab.await_ready("m1", 3)
     assert (

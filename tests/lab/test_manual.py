@@ -80,9 +80,9 @@ def test_the_scheduler_tutorial(hosts, tmp_path):
             return nodes_with(hosts, "probe")
 
         eventually(scheduled_nodes, NODES)
-        (first,) = swarm.swarm("m1", "ps", "-q").split()
-        swarm.swarm("m1", "stop", first)
-        eventually(lambda: set(swarm.swarm("m1", "ps", "-q").split()) - {first}, bool)
+        (first,) = swarm.swarm("m1", "process", "ps", "-q").split()
+        swarm.swarm("m1", "process", "stop", first)
+        eventually(lambda: set(swarm.swarm("m1", "process", "ps", "-q").split()) - {first}, bool)
         run_on(hosts, "m1", example("scheduler-label"))
         eventually(scheduled_nodes, ["m1"])
 

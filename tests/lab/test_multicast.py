@@ -107,7 +107,9 @@ def page(netns, address):
 
 
 def client(cluster, host, name, network):
-    cluster.swarm(host, "run", "-d", "--name", name, "--network", network, "sleep", "900")
+    cluster.swarm(
+        host, "process", "run", "-d", "--name", name, "--network", network, "sleep", "900"
+    )
     return discovery.namespace_of(cluster.lab, host, name)
 
 

@@ -36,8 +36,9 @@ def test_joins_raft_sessions_gossip_and_exec_send_no_large_packet(is_ipv6):
         cluster = Cluster(lab)
         cluster.network("net")
         cluster.swarm(
-            "m2", "run", "-d", "--name", "client", "--network", "net", "--", "sleep", "600"
-        )
+            "m2", "process", "run", "-d", "--name", "client", "--network", "net",
+            "--", "sleep", "600",
+        )  # fmt: skip
         large = "x" * 20_000
         cluster.swarm(
             *("m2", "service", "create", "--name", "web", "--network", "net", "--replicas", "4"),
@@ -45,7 +46,9 @@ def test_joins_raft_sessions_gossip_and_exec_send_no_large_packet(is_ipv6):
         )
 
         def addresses():
-            lookup = cluster.attempt("m2", "exec", "client", "getent", "hosts", "tasks.web")
+            lookup = cluster.attempt(
+                "m2", "process", "exec", "client", "getent", "hosts", "tasks.web"
+            )
             return len(lookup.stdout.splitlines())
 
         eventually(addresses, 4)

@@ -39,8 +39,9 @@ class Net:
         name = f"{self.name}-{name}"
         self._made.append((host, name))
         self.cluster.swarm(
-            host, "run", "-d", "--name", name, "--network", self.name, *flags, "--", "sleep", "600"
-        )
+            host, "process", "run", "-d", "--name", name, "--network", self.name, *flags,
+            "--", "sleep", "600",
+        )  # fmt: skip
         return self.addresses(host, name)
 
     def addresses(self, host: str, name: str, interface: str = "eth0") -> list[dict[str, Any]]:
@@ -53,11 +54,13 @@ class Net:
 
     def inside(self, host: str, name: str, *words: str) -> str:
         """Run a command in a container."""
-        return self.cluster.swarm(host, "exec", name, *words)
+        return self.cluster.swarm(host, "process", "exec", name, *words)
 
     def pings(self, host: str, name: str, target: str, *flags: str) -> None:
         """Wait until a container gets an answer from an address or name."""
-        words = ("exec", f"{self.name}-{name}", "ping", "-n", "-c1", "-W1", *flags, target)
+        words = (
+            "process", "exec", f"{self.name}-{name}", "ping", "-n", "-c1", "-W1", *flags, target,
+        )  # fmt: skip
 
         def answered() -> bool:
             return self.cluster.attempt(host, *words).returncode == 0
@@ -147,8 +150,9 @@ def test_an_auxiliary_address_is_never_given(net: Net) -> None:
     )
     assert local(net.run("w1", "a")) not in {"10.74.0.2", "10.74.0.4"}
     error = net.cluster.refused(
-        "w1", "run", "--rm", "--network", net.name, "--ip", "10.74.0.2", "--", "true", status=125
-    )
+        "w1", "process", "run", "--rm", "--network", net.name, "--ip", "10.74.0.2",
+        "--", "true", status=125,
+    )  # fmt: skip
     assert "10.74.0.2" in error
     assert "router" in error or "reserved" in error
 

@@ -37,11 +37,15 @@ for _ in range(200):  # until this node has heard of the server
 def connect(cluster, host, target, *flags, port=8080):
     """Return what becomes of the first connection of a new container."""
     command = ("--", sys.executable, "-c", CONNECT, target, str(port))
-    return cluster.swarm(host, "run", "--rm", "--network", "net", *flags, *command).strip()
+    return cluster.swarm(
+        host, "process", "run", "--rm", "--network", "net", *flags, *command
+    ).strip()
 
 
 def netns(cluster, host, name):
-    found = cluster.swarm(host, "ps", "-q", "--no-trunc", "--filter", f"name={name}").strip()
+    found = cluster.swarm(
+        host, "process", "ps", "-q", "--no-trunc", "--filter", f"name={name}"
+    ).strip()
     (path,) = (cluster.lab.state.run_dir(host) / "container-netns").glob(f"{found[:12]}*")
     return str(path)
 
@@ -69,9 +73,11 @@ def test_rules_of_services_and_containers():
         create = ("service", "create", "--network", "net", "--name")
         advice = "swarm network update --policy enforce net"
         assert advice in cluster.refused("m1", *create, "x", "--allow", "none", "true")
-        guest = ("run", "--rm", "--network", "net", "--label", "overswarm.allow=none", "true")
+        guest = (
+            "process", "run", "--rm", "--network", "net", "--label", "overswarm.allow=none", "true",
+        )  # fmt: skip
         assert advice in cluster.refused("w2", *guest, status=125)
-        listed = ("run", "--label", "overswarm.clients=none", "true")
+        listed = ("process", "run", "--label", "overswarm.clients=none", "true")
         assert "of a service" in cluster.refused("w2", *listed, status=125)
         swarm("m1", "network", "update", "--policy", "open", "net")
         created = cluster.attempt(
@@ -81,7 +87,7 @@ def test_rules_of_services_and_containers():
         assert "network net is open, so the rules of db have no effect" in created.stderr
         assert "is not a port" in cluster.refused("m1", *create, "x", "--allow", "y from z", "true")
         tasks = swarm("m1", "service", "ps", "-q", "db")
-        swarm("w2", "run", "-d", "--name", "web", "--network", "net", *SERVE)
+        swarm("w2", "process", "run", "-d", "--name", "web", "--network", "net", *SERVE)
         eventually(lambda: connect(cluster, "w2", "db"), "open")
 
         changed = cluster.attempt("m1", "network", "update", "--policy", "enforce", "net")
@@ -103,7 +109,7 @@ def test_rules_of_services_and_containers():
 
         # Standalone servers: rules in their own label, and in the network's.
         own = ("--label", "overswarm.allow=8080 from container:a")
-        swarm("w2", "run", "-d", "--name", "cache", "--network", "net", *own, *SERVE)
+        swarm("w2", "process", "run", "-d", "--name", "cache", "--network", "net", *own, *SERVE)
         eventually(lambda: connect(cluster, "w1", "cache", "--name", "a"), "open")
         assert connect(cluster, "w1", "web", "--name", "b") == "reset"
         swarm("m1", "network", "update", "--allow", "web=8080 from container:b", "net")

@@ -148,7 +148,7 @@ def test_exhausted_subnet(cluster: Cluster) -> None:
     for number in range(8):
         name = f"tiny{number}"
         result = cluster.attempt(
-            "w1", "run", "-d", "--name", name, "--network", "tiny", "--", "sleep", "100"
+            "w1", "process", "run", "-d", "--name", name, "--network", "tiny", "--", "sleep", "100"
         )
         if result.returncode != 0:
             error = result.stderr
@@ -156,30 +156,38 @@ def test_exhausted_subnet(cluster: Cluster) -> None:
         started.append(name)
     assert 3 <= len(started) <= 5
     assert "172.31.4.0/29" in error or "address" in error
-    cluster.swarm("w1", "rm", started[0], "-f")
-    cluster.swarm("w1", "run", "-d", "--name", "again", "--network", "tiny", "--", "sleep", "100")
+    cluster.swarm("w1", "process", "rm", started[0], "-f")
+    cluster.swarm(
+        "w1", "process", "run", "-d", "--name", "again", "--network", "tiny", "--", "sleep", "100"
+    )
     cluster.remove("w1", "again", *started[1:])
     cluster.remove_network("tiny")
 
 
 def test_container_refusals(cluster: Cluster) -> None:
     """Unknown networks, taken names, missing commands and unknown containers."""
-    assert "nobody" in cluster.refused("w1", "run", "--network", "nobody", "--", "true", status=125)
-    cluster.swarm("w1", "run", "-d", "--name", "only", "--", "sleep", "100")
-    assert "only" in cluster.refused("w1", "run", "--name", "only", "--", "true", status=125)
-    missing = cluster.attempt("w1", "run", "--rm", "--", "/no/such/command")
+    assert "nobody" in cluster.refused(
+        "w1", "process", "run", "--network", "nobody", "--", "true", status=125
+    )
+    cluster.swarm("w1", "process", "run", "-d", "--name", "only", "--", "sleep", "100")
+    assert "only" in cluster.refused(
+        "w1", "process", "run", "--name", "only", "--", "true", status=125
+    )
+    missing = cluster.attempt("w1", "process", "run", "--rm", "--", "/no/such/command")
     assert missing.returncode == 127
     assert "/no/such/command" in missing.stderr
-    image = cluster.attempt("w1", "run", "--rm", "nginx:1")
+    image = cluster.attempt("w1", "process", "run", "--rm", "nginx:1")
     assert (image.returncode, "use: docker run --rm nginx:1" in image.stderr) == (127, True)
-    assert cluster.attempt("w1", "run", "--rm", "--", "sh", "-c", "exit 7").returncode == 7
+    assert (
+        cluster.attempt("w1", "process", "run", "--rm", "--", "sh", "-c", "exit 7").returncode == 7
+    )
     piped = cluster.lab.run(
-        "w1", "bash", "-c", "set -o pipefail; swarm exec only seq 200000 | head -1"
+        "w1", "bash", "-c", "set -o pipefail; swarm process exec only seq 200000 | head -1"
     )
     assert (piped.returncode, piped.stdout) == (1, "1\n")
-    assert "ghost" in cluster.refused("w1", "exec", "ghost", "true", status=125)
-    assert "ghost" in cluster.refused("w1", "rm", "ghost")
-    assert "running" in cluster.refused("w1", "rm", "only")
+    assert "ghost" in cluster.refused("w1", "process", "exec", "ghost", "true", status=125)
+    assert "ghost" in cluster.refused("w1", "process", "rm", "ghost")
+    assert "running" in cluster.refused("w1", "process", "rm", "only")
     cluster.remove("w1", "only")
 
 

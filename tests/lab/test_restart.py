@@ -26,7 +26,9 @@ def cluster():
         lab.up(managers=1, workers=1)
         cluster = Cluster(lab)
         cluster.network("blue")
-        cluster.swarm("w1", "run", "-d", "--name", "box", "--network", "blue", "--", "sleep", "600")
+        cluster.swarm(
+            "w1", "process", "run", "-d", "--name", "box", "--network", "blue", "--", "sleep", "600"
+        )
         yield cluster
 
 
@@ -34,7 +36,9 @@ def test_names_resolve_between_two_daemons(cluster):
     """Each query is sent once, so none may be refused or lost."""
     lab, run_dir = cluster.lab, cluster.lab.state.run_dir("w1")
     (box,) = NetworkFiles(run_dir, tidy=False).attachments()
-    cluster.swarm("m1", "run", "-d", "--name", "far", "--network", "blue", "--", "sleep", "600")
+    cluster.swarm(
+        "m1", "process", "run", "-d", "--name", "far", "--network", "blue", "--", "sleep", "600"
+    )
     idle = ("--name", "idle", "--replicas", "0", "--network", "blue", "--", "sleep", "600")
     cluster.swarm("m1", "service", "create", *idle)
 

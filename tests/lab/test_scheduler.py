@@ -71,7 +71,7 @@ def await_spread(cluster: Cluster, service: str, wanted: dict[str, int], seconds
 
 def containers(cluster: Cluster, host: str) -> int:
     """How many containers run on a host."""
-    return len(cluster.swarm(host, "ps", "-q").split())
+    return len(cluster.swarm(host, "process", "ps", "-q").split())
 
 
 def test_six_replicas_live_on_through_the_loss_of_a_worker(fleet: Cluster, tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_six_replicas_live_on_through_the_loss_of_a_worker(fleet: Cluster, tmp_p
         wait_until(
             lambda: containers(fleet, "w3") == 0,
             seconds=60,
-            what=lambda: fleet.swarm("w3", "ps"),
+            what=lambda: fleet.swarm("w3", "process", "ps"),
         )
         await_spread(fleet, "web", {"w1": 3, "w2": 3}, 30)
         assert process.poll() is None
@@ -222,7 +222,7 @@ def test_the_built_in_scheduler_scales_updates_and_removes(fleet: Cluster) -> No
     fleet.swarm("m1", "service", "rm", "api")
     for host in WORKERS:
         wait_until(
-            lambda host=host: "sleep" not in fleet.swarm(host, "ps"),
+            lambda host=host: "sleep" not in fleet.swarm(host, "process", "ps"),
             seconds=60,
-            what=lambda host=host: fleet.swarm(host, "ps"),
+            what=lambda host=host: fleet.swarm(host, "process", "ps"),
         )

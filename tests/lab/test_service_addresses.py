@@ -156,7 +156,7 @@ def test_a_stack(hosts, tmp_path):
 
     def inside(*argv):
         return cluster.attempt(
-            "m1", "run", "--rm", "--network", "shop_back", "--", *argv
+            "m1", "process", "run", "--rm", "--network", "shop_back", "--", *argv
         ).stdout.strip()
 
     def check_names():
@@ -258,8 +258,9 @@ def test_flags(hosts):
     )
     assert not lab.run("m1", *fetch).stdout
     assert "already published" in cluster.refused(
-        "m1", "run", "--network", cluster.network("blue"), "-p", "8080:80", "--", "true", status=125
-    )
+        "m1", "process", "run", "--network", cluster.network("blue"), "-p", "8080:80",
+        "--", "true", status=125,
+    )  # fmt: skip
     rolled_back = cluster.attempt("m1", "service", "rollback", "-d", "web")
     lift = ("service", "update", "--label-rm=overswarm.publish.8080/tcp", "web")
     assert f"swarm {' '.join(lift)}" in rolled_back.stderr
@@ -317,7 +318,7 @@ def test_a_fixed_address_leaves_a_lost_node(hosts):
     urls = [f"http://{each}:8080/" for each in ("db.1", "10.60.0.11", "[fd60::11]", "[fd60::10]")]
     assert all(cluster.eventually_fetches("m1", "six", url) for url in urls)
     lab.start("w1")
-    eventually(lambda: cluster.swarm("w1", "ps", "-q"), "")
+    eventually(lambda: cluster.swarm("w1", "process", "ps", "-q"), "")
     assert all(cluster.eventually_fetches("w1", "six", url) for url in urls)
     cluster.swarm("m1", "service", "rm", "db")
 

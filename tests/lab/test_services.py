@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 def shell(cluster: Cluster, host: str, name: str, command: str) -> str:
     """Run a shell command in a container."""
-    return cluster.swarm(host, "exec", name, "sh", "-c", command)
+    return cluster.swarm(host, "process", "exec", name, "sh", "-c", command)
 
 
 def fetching(url: str, count: int) -> str:
@@ -65,7 +65,7 @@ def await_tasks(cluster: Cluster, target: str, tasks: list[str]) -> set[str]:
 
 def resolve(cluster: Cluster, host: str, name: str, what: str) -> list[str]:
     """Resolve a name in a container."""
-    result = cluster.attempt(host, "exec", name, *PROGRAM, "resolve", what)
+    result = cluster.attempt(host, "process", "exec", name, *PROGRAM, "resolve", what)
     return result.stdout.split()
 
 
@@ -171,11 +171,12 @@ def test_all_tasks_are_replaced_and_no_request_fails(cluster: Cluster) -> None:
         "  if outcome not in seen: seen.add(outcome); print(outcome,flush=True)\n"
     )
     cluster.swarm(
-        "w1", "run", "-d", "--name", "load-c", "--network", "svc-c", "--", "python3", "-c", loop
-    )
+        "w1", "process", "run", "-d", "--name", "load-c", "--network", "svc-c",
+        "--", "python3", "-c", loop,
+    )  # fmt: skip
 
     def outcomes() -> set[str]:
-        return set(cluster.swarm("w1", "logs", "load-c").splitlines())
+        return set(cluster.swarm("w1", "process", "logs", "load-c").splitlines())
 
     eventually(outcomes, set(old))
     new = service.place("w2", "w1")
@@ -220,7 +221,7 @@ def test_a_killed_agent_finds_its_tasks_again(cluster: Cluster) -> None:
     service.reach("RUNNING", task)
     cluster.start_client("w1", "client-e", "svc-e")
     cluster.eventually_executes("w1", "client-e", *PROGRAM, "fetch", "http://web-e:8080/")
-    pid = cluster.swarm("w2", "ps", "--no-trunc", "--format", "{{.Names}}")
+    pid = cluster.swarm("w2", "process", "ps", "--no-trunc", "--format", "{{.Names}}")
     assert f"web-e.1.{task}" in pid
     cluster.lab.kill("w2")
     assert task in pages(cluster, "w1", "client-e", "http://web-e:8080/", 1)[0]
@@ -232,7 +233,9 @@ def test_a_killed_agent_finds_its_tasks_again(cluster: Cluster) -> None:
         seconds=30,
         what=lambda: str(service.status(task)),
     )
-    assert f"web-e.1.{task}" in cluster.swarm("w2", "ps", "--no-trunc", "--format", "{{.Names}}")
+    assert f"web-e.1.{task}" in cluster.swarm(
+        "w2", "process", "ps", "--no-trunc", "--format", "{{.Names}}"
+    )
     service.remove()
     cluster.remove("w1", "client-e")
     cluster.remove_network("svc-e")
@@ -307,12 +310,12 @@ def test_a_containers_port_answers_on_its_host_alone(cluster: Cluster) -> None:
     """With the client's own address, over a restart of the agent; a second wish is refused."""
     cluster.network("svc-g")
     words = ("--network", "svc-g", "-p", "30099:8080", "--", *PROGRAM, "serve", "8080")
-    cluster.swarm("w1", "run", "-d", "--name", "web-g", *words)
+    cluster.swarm("w1", "process", "run", "-d", "--name", "web-g", *words)
     hosts = {name: host.address for name, host in cluster.lab.state.hosts.items()}
     port = f"{hosts['w1']}:30099"
     assert await_answer(cluster, "w3", port, "hello").split()[-1] == hosts["w3"]
     assert "refused" in fetch_on(cluster, "w3", f"{hosts['w2']}:30099")
-    error = cluster.refused("w1", "run", "-d", "--name", "web2-g", *words, status=125)
+    error = cluster.refused("w1", "process", "run", "-d", "--name", "web2-g", *words, status=125)
     assert "30099" in error
     cluster.lab.kill("w1")
     assert "hello" in fetch_on(cluster, "w3", port)
@@ -329,7 +332,7 @@ def test_a_port_is_published_in_both_ip_versions(cluster: Cluster) -> None:
     address = cluster.lab.state.hosts["w1"].address6
     for name, publish in (("all-j", "30097:8080"), ("lo-j", "[::1]:30096:8080")):
         words = ("--network", "svc-j", "-p", publish, "--", *PROGRAM, "serve", "8080")
-        cluster.swarm("w1", "run", "-d", "--name", name, "--hostname", name, *words)
+        cluster.swarm("w1", "process", "run", "-d", "--name", name, "--hostname", name, *words)
     for host, target, name in (
         ("w3", f"[{address}]:30097", "all-j"),
         ("w3", f"{cluster.lab.state.hosts['w1'].address}:30097", "all-j"),
@@ -337,7 +340,7 @@ def test_a_port_is_published_in_both_ip_versions(cluster: Cluster) -> None:
     ):
         await_answer(cluster, host, target, name)
     assert "refused" in fetch_on(cluster, "w3", f"[{address}]:30096")
-    listed = cluster.swarm("w1", "ps", "--format", "{{.Names}} {{.Ports}}").splitlines()
+    listed = cluster.swarm("w1", "process", "ps", "--format", "{{.Names}} {{.Ports}}").splitlines()
     assert "lo-j [::1]:30096->8080/tcp" in listed
     cluster.remove("w1", "all-j", "lo-j")
     await_answer(cluster, "w3", f"[{address}]:30097", "refused")
@@ -350,16 +353,17 @@ def test_a_port_bound_to_loopback_answers_the_host_alone(cluster: Cluster) -> No
     address = cluster.lab.state.hosts["w1"].address
     for name, publish in (("lo-i", "127.0.0.1:30098:8080"), ("out-i", f"{address}:30098:8080")):
         words = ("--network", "svc-i", "-p", publish, "--", *PROGRAM, "serve", "8080")
-        cluster.swarm("w1", "run", "-d", "--name", name, "--hostname", name, *words)
+        cluster.swarm("w1", "process", "run", "-d", "--name", name, "--hostname", name, *words)
     await_answer(cluster, "w1", "127.0.0.1:30098", "lo-i")
     await_answer(cluster, "w3", f"{address}:30098", "out-i")
-    listed = cluster.swarm("w1", "ps", "--format", "{{.Names}} {{.Ports}}").splitlines()
+    listed = cluster.swarm("w1", "process", "ps", "--format", "{{.Names}} {{.Ports}}").splitlines()
     assert {"lo-i 127.0.0.1:30098->8080/tcp", f"out-i {address}:30098->8080/tcp"} <= set(listed)
     cluster.remove("w1", "out-i")
     await_answer(cluster, "w3", f"{address}:30098", "refused")
     assert "lo-i" in fetch_on(cluster, "w1", "127.0.0.1:30098")
     error = cluster.refused(
-        *("w1", "run", "--network", "svc-i", "-p", "203.0.113.9:1:1", "--", "true"), status=125
+        *("w1", "process", "run", "--network", "svc-i", "-p", "203.0.113.9:1:1", "--", "true"),
+        status=125,
     )
     assert "203.0.113.9" in error
     cluster.remove("w1", "lo-i")

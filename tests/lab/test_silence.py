@@ -21,27 +21,30 @@ def test_traffic_goes_on_while_an_agent_is_dead(cluster: Cluster) -> None:
     lab = cluster.lab
     cluster.network("silence")
     cluster.swarm(
-        "w1", "run", "-d", "--name", "echo", "--network", "silence", "--", *PROGRAM, "echo", "9001"
-    )
+        "w1", "process", "run", "-d", "--name", "echo", "--network", "silence",
+        "--", *PROGRAM, "echo", "9001",
+    )  # fmt: skip
     address = cluster.address("w1", "echo")
     placed = ("--network", "silence", "--constraint", "node.hostname==w1")
     cluster.swarm(
         "m1", "service", "create", "--name", "only", *placed, "--", *PROGRAM, "echo", "9001"
     )
     cluster.swarm(
-        "w2", "run", "-d", "--name", "client", "--network", "silence", "--", "sleep", "600"
-    )
+        "w2", "process", "run", "-d", "--name", "client", "--network", "silence",
+        "--", "sleep", "600",
+    )  # fmt: skip
     for target in (address, "only"):
-        probe = ("exec", "client", *PROGRAM, "probe", target, "9001")
+        probe = ("process", "exec", "client", *PROGRAM, "probe", target, "9001")
         eventually(lambda words=probe: cluster.attempt("w2", *words).returncode, 0)
     lab.kill("w1")
     try:
         measure = shlex.join((*PROGRAM, "measure-loss"))
         both = "".join(f'echo "$({measure} {to} 9001 {SECONDS})" & ' for to in (address, "only"))
         told = lab.run(
-            "w2", "swarm", "exec", "client", "sh", "-c", f"{both}wait", timeout=SECONDS + 60
-        )
-        resolved = cluster.attempt("w2", "exec", "client", *PROGRAM, "resolve", "echo")
+            "w2", "swarm", "process", "exec", "client", "sh", "-c", f"{both}wait",
+            timeout=SECONDS + 60,
+        )  # fmt: skip
+        resolved = cluster.attempt("w2", "process", "exec", "client", *PROGRAM, "resolve", "echo")
         with lab.client("w2") as client:
             shown = client.local.ListEndpoints(local_pb2.ListEndpointsRequest(), timeout=10)
     finally:

@@ -110,7 +110,7 @@ def test_the_page_about_wireguard(tmp_path):
         run("m1", "swarm connectivity")
         cluster.network("blue")
         assert "mtu 1370" in cluster.swarm(
-            "w1", "run", "--rm", "--network", "blue", "ip", "link", "show", "eth0"
+            "w1", "process", "run", "--rm", "--network", "blue", "ip", "link", "show", "eth0"
         )
 
         for host in files:
@@ -118,5 +118,5 @@ def test_the_page_about_wireguard(tmp_path):
         run("m1", "swarm connectivity")
         cluster.network("red")
         assert "mtu 1230" in cluster.swarm(
-            "w1", "run", "--rm", "--network", "red", "ip", "link", "show", "eth0"
+            "w1", "process", "run", "--rm", "--network", "red", "ip", "link", "show", "eth0"
         )

@@ -210,7 +210,7 @@ def test_every_slot_is_refilled_and_never_has_two_live_tasks(tmp_path_factory):
         eventually(lambda: json.loads(observer.lines("{")[-1]), final)
         for live in map(json.loads, observer.lines("{")):
             assert len(set(live.values())) == len(live), live
-        eventually(lambda: len(cluster.swarm("w1", "ps", "-q").split()), len(SLOTS))
+        eventually(lambda: len(cluster.swarm("w1", "process", "ps", "-q").split()), len(SLOTS))
         assert [copy.process.poll() for copy in trial.copies] == [None, None]
 
 

@@ -17,7 +17,9 @@ def test_a_path_is_followed_to_the_listening_process(cluster: Cluster) -> None:
     """Covers names, addresses, a port without a listener, and a worker's partial view."""
     cluster.network("tr-a")
     address = cluster.serve("w1", "tr-web", "tr-a")
-    cluster.swarm("w2", "run", "-d", "--name", "tr-client", "--network", "tr-a", "sleep", "100")
+    cluster.swarm(
+        "w2", "process", "run", "-d", "--name", "tr-client", "--network", "tr-a", "sleep", "100"
+    )
     wait_until(
         lambda: first_fault(cluster, "m1", "tr-web", 8080) == "",
         seconds=20,
@@ -57,7 +59,9 @@ def test_names_and_networks_that_do_not_fit(cluster: Cluster) -> None:
         ("w2", "tr-twin", "tr-b"),
         ("w2", "tr-other", "tr-c"),
     ):
-        cluster.swarm(host, "run", "-d", "--name", name, "--network", network, "sleep", "100")
+        cluster.swarm(
+            host, "process", "run", "-d", "--name", name, "--network", network, "sleep", "100"
+        )
     service = services.make(cluster, "tr-service", "tr-closed")
     assert trace(cluster, "tr-one", "tr-service")["Fault"] == "not-running"
     service.reach("RUNNING", *service.place("w2"))

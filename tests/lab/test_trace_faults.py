@@ -136,7 +136,7 @@ def test_a_stale_neighbour_entry(site: Cluster) -> None:
     """A container moves while gossip does not reach the client's node."""
     address = site.address("w1", "web").rpartition(".")[0] + ".77"
     command = ("--name", "mover", "--network", "net", "--ip", address, "sleep", "1000")
-    site.swarm("w1", "run", "-d", *command)
+    site.swarm("w1", "process", "run", "-d", *command)
 
     def is_known() -> bool:
         return address in site.swarm("w2", "endpoints")
@@ -145,7 +145,7 @@ def test_a_stale_neighbour_entry(site: Cluster) -> None:
     silence = [f"{each} 7946 drop" for each in ("udp dport", "tcp dport", "tcp sport")]
     with rules(site, "w2", "inet", "input", *silence):
         site.remove("w1", "mover")
-        site.swarm("m1", "run", "-d", *command)
+        site.swarm("m1", "process", "run", "-d", *command)
         found = trace(site, "client", address)
     site.remove("m1", "mover")
     assert found["Fault"] == "stale"

@@ -80,7 +80,7 @@ def test_everything_of_ours_goes_and_the_rest_stays(way: str) -> None:
         cluster.network("net", "--ipv6")
         cluster.network("more", "--subnet", "10.60.0.0/24", "--subnet", "10.61.0.0/24")
         cluster.swarm(
-            "w1", "run", "-d", "--name", "web", "--network", "net", "--network", "more",
+            "w1", "process", "run", "-d", "--name", "web", "--network", "net", "--network", "more",
             "-p", "8080:8080", "--", *PROGRAM, "serve", "8080",
         )  # fmt: skip
         during = inventory()
@@ -102,5 +102,5 @@ def test_everything_of_ours_goes_and_the_rest_stays(way: str) -> None:
         if way == "removal of the package":  # the node is still a member
             lab.start("w1")
             lab.await_ready("m1", 2)
-            assert cluster.swarm("w1", "ps", "--quiet", "--all") == ""
+            assert cluster.swarm("w1", "process", "ps", "--quiet", "--all") == ""
             cluster.serve("w1", "web", "net")

@@ -62,14 +62,14 @@ def test_upgrade_and_go_back(site, release) -> None:
     pings, ledger = [], Ledger()
 
     def answered(host: str, name: str) -> list[int]:
-        output = cluster.swarm(host, "logs", name)
+        output = cluster.swarm(host, "process", "logs", name)
         return [int(n) for n in re.findall(r"from .* icmp_seq=(\d+) ttl", output)]
 
     def replace_daemons(name: str, install) -> None:
         # The other release takes over containers that this one has started.
         tasks, address = stack.running(), cluster.serve("w1", name, "blue")
         for host in MANAGERS:
-            run = ("run", "-d", "--name", f"to-{name}", "--network", "blue")
+            run = ("process", "run", "-d", "--name", f"to-{name}", "--network", "blue")
             cluster.swarm(host, *run, "--", "ping", "-n", "-i", "0.1", address)
             pings.append((host, f"to-{name}"))
         for ping in pings:  # the first requests may leave before gossip has arrived

@@ -76,7 +76,7 @@ say "restarting the container"
 nsenter --net --target "$(docker inspect --format '{{.State.Pid}}' one)" ping -i 0.05 -q "$address" > /tmp/ping.log & ping=$!
 docker restart overswarm >/dev/null
 await_daemon
-swarm run --rm --network blue -- getent hosts two >/dev/null || die "a new container does not find an old one"
+swarm process run --rm --network blue -- getent hosts two >/dev/null || die "a new container does not find an old one"
 kill -INT "$ping"
 wait "$ping" || true
 grep -q ' 0% packet loss' /tmp/ping.log || die "the restart has interrupted traffic: $(cat /tmp/ping.log)"

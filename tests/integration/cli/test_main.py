@@ -25,17 +25,21 @@ def no_daemon(tmp_path: Path) -> str:
     ("arguments", "exit_code", "message"),
     [
         (["node", "ls"], 1, "cannot connect to the Swarm daemon"),
-        (["run", "--network", "n", "--", "true"], 125, "cannot connect to the Swarm daemon"),
+        (
+            ["process", "run", "--network", "n", "--", "true"],
+            125,
+            "cannot connect to the Swarm daemon",
+        ),
         (["process", "run", "--", "true"], 125, "cannot connect to the Swarm daemon"),
         (["process", "run", "--gpus", "all", "true"], 125, "Use 'docker run --network NAME'"),
         (["process", "exec", "--privileged", "c", "true"], 125, "docker.sock exec ..."),
-        (["exec", "c", "true"], 125, "cannot connect to the Swarm daemon"),
+        (["process", "exec", "c", "true"], 125, "cannot connect to the Swarm daemon"),
         (["node", "ls", "--frob"], 125, "No such option"),
         (["network", "create"], 1, "Missing argument"),
         (["volume", "ls"], 1, "Use Docker's client: docker -H unix://"),
         (["service", "create", "--isolation", "process"], 125, "docker.sock service create ..."),
         (["service", "create", "httpd", "-f"], 125, "put '--' before the command"),
-        (["run", "--privileged", "true"], 125, "Use 'docker run --network NAME'"),
+        (["process", "run", "--privileged", "true"], 125, "Use 'docker run --network NAME'"),
         (["network", "create", "--attachable=true", "--internal=false", "n"], 1, "cannot connect"),
         (["update", "--autolock"], 1, "cannot connect"),
         (["frob"], 1, "No such command"),
@@ -44,7 +48,7 @@ def no_daemon(tmp_path: Path) -> str:
         (["update", "--log-cert", "/", "--log", "raft"], 1, "--log-cert needs --log"),
         (["node", "ls", "--filter", "color=red"], 125, "invalid filter 'color'"),
         (["network", "create", "n", "--gateway", "10.0.0.1"], 125, "is not in any --subnet"),
-        (["attach", "--network", "n"], 1, "specify either --netns or --pid"),
+        (["process", "attach", "--network", "n"], 1, "specify either --netns or --pid"),
         (["node", "list"], 1, "cannot connect to the Swarm daemon"),
         (["network", "remove", "n"], 1, "cannot connect to the Swarm daemon"),
         (["network", "prune", "-f", "--filter", "until=soon"], 125, "is not a duration"),
@@ -242,12 +246,12 @@ thread.start()
 thread.join()
 main()
 """
-    command = [sys.executable, "-c", program, "--host", no_daemon, "exec", "c", "true"]
+    command = [sys.executable, "-c", program, "--host", no_daemon, "process", "exec", "c", "true"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=20)
     assert done.returncode == 125
     assert "cannot connect to the Swarm daemon" in done.stderr
 
 
 def test_run_warns_about_a_label_that_only_services_obey(no_daemon, capsys):
-    invoke(["--host", no_daemon, "run", "--label", "overswarm.vip=10.0.0.1", "true"])
+    invoke(["--host", no_daemon, "process", "run", "--label", "overswarm.vip=10.0.0.1", "true"])
     assert "Warning: label overswarm.vip has no effect" in capsys.readouterr().err

@@ -120,8 +120,9 @@ class Mixed:
             )  # fmt: skip
         else:
             self.cluster.swarm(
-                host, "run", "-d", "--name", name, "--network", network, *flags, "--", *argv
-            )
+                host, "process", "run", "-d", "--name", name, "--network", network, *flags,
+                "--", *argv,
+            )  # fmt: skip
         return self.address(host, name, network)
 
     def attach(self, host: str, *words: str, undo: tuple[str, ...] = ()) -> None:
@@ -174,7 +175,7 @@ class Mixed:
         """Run a command inside a container."""
         if host in self.engines:
             return self.engines[host].attempt("exec", container, *argv)
-        return self.cluster.attempt(host, "exec", container, *argv)
+        return self.cluster.attempt(host, "process", "exec", container, *argv)
 
     def program(self, host: str, container: str, *words: str) -> subprocess.CompletedProcess[str]:
         """Run one of our programs in the network of a container.
@@ -183,7 +184,7 @@ class Mixed:
         """
         if host in self.engines:
             return self.engines[host].run_in(container, *PROGRAM, *words)
-        return self.cluster.attempt(host, "exec", container, *PROGRAM, *words)
+        return self.cluster.attempt(host, "process", "exec", container, *PROGRAM, *words)
 
     def remove(self, host: str, name: str) -> None:
         """Remove a container by force; one that is gone already is fine."""
@@ -191,7 +192,7 @@ class Mixed:
             if self.engines[host].running:
                 self.engines[host].attempt("rm", "-f", name)
         else:
-            self.cluster.attempt(host, "rm", "-f", name)
+            self.cluster.attempt(host, "process", "rm", "-f", name)
         self.made = [entry for entry in self.made if entry != (host, name)]
 
     def clear(self) -> None:
@@ -206,7 +207,7 @@ class Mixed:
     def _remove_all(self, entry: tuple[str, list[str]]) -> None:
         host, names = entry
         if host not in self.engines:
-            self.cluster.attempt(host, "rm", "-f", *names)
+            self.cluster.attempt(host, "process", "rm", "-f", *names)
         elif self.engines[host].running:
             self.engines[host].attempt("rm", "-f", *names)
 

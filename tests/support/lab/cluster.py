@@ -66,7 +66,9 @@ class Cluster:
     def serve(self, host: str, name: str, *networks: str) -> str:
         """Start a web server container, wait until it listens, and return its first address."""
         wishes = [word for network in networks for word in ("--network", network)]
-        self.swarm(host, "run", "-d", "--name", name, *wishes, "--", *PROGRAM, "serve", "8080")
+        self.swarm(
+            host, "process", "run", "-d", "--name", name, *wishes, "--", *PROGRAM, "serve", "8080"
+        )
         await_listener(self.process_directory(host, name), 8080)
         return self.address(host, name)
 
@@ -87,7 +89,7 @@ class Cluster:
     def eventually_executes(self, host: str, container: str, *argv: str) -> str:
         """Run a command in a container until it succeeds, as when it needs gossip; its output."""
         return eventually(
-            lambda: self.attempt(host, "exec", container, *argv),
+            lambda: self.attempt(host, "process", "exec", container, *argv),
             lambda result: result.returncode == 0,
         ).stdout
 
@@ -96,7 +98,9 @@ class Cluster:
 
         It keeps its node on the network.
         """
-        self.swarm(host, "run", "-d", "--name", name, "--network", network, "--", "sleep", "900")
+        self.swarm(
+            host, "process", "run", "-d", "--name", name, "--network", network, "--", "sleep", "900"
+        )
         for target in targets:
             self.eventually_executes(host, name, "ping", "-n", "-c1", "-W1", target)
 
@@ -105,18 +109,9 @@ class Cluster:
     ) -> subprocess.CompletedProcess[str]:
         """Fetch a page from a fresh container on ``network``."""
         return self.attempt(
-            host,
-            "run",
-            "--rm",
-            "--network",
-            network,
-            "--",
-            *PROGRAM,
-            "fetch",
-            "--timeout",
-            str(timeout),
-            url,
-        )
+            host, "process", "run", "--rm", "--network", network,
+            "--", *PROGRAM, "fetch", "--timeout", str(timeout), url,
+        )  # fmt: skip
 
     def eventually_fetches(self, host: str, network: str, url: str) -> str:
         """Fetch a page, allowing for the moment that gossip takes; its text."""
@@ -132,7 +127,7 @@ class Cluster:
 
     def remove(self, host: str, *containers: str) -> None:
         """Remove containers by force."""
-        self.swarm(host, "rm", "-f", *containers)
+        self.swarm(host, "process", "rm", "-f", *containers)
 
     def remove_network(self, *names: str) -> None:
         """Remove networks as soon as nothing uses them any more."""

@@ -55,7 +55,7 @@ def await_traffic(cluster: Cluster, one: str, other: str) -> None:
         url = f"http://on-{target}:8080/"
         results.append(
             cluster.attempt(
-                source, "exec", f"on-{source}", *PROGRAM, "fetch", "--timeout", "2", url
+                source, "process", "exec", f"on-{source}", *PROGRAM, "fetch", "--timeout", "2", url
             )
         )
         return results[-1].returncode == 0

@@ -37,7 +37,10 @@ def five_nodes(purpose: str) -> Iterator[Cluster]:
 
 def start_probe(cluster: Cluster, host: str) -> None:
     """Start the container ``probe-HOST``."""
-    words = ("run", "-d", "--name", f"probe-{host}", "--network", NETWORK, "--", "sleep", "3600")
+    words = (
+        "process", "run", "-d", "--name", f"probe-{host}", "--network", NETWORK,
+        "--", "sleep", "3600",
+    )  # fmt: skip
     cluster.swarm(host, *words)
 
 
@@ -73,7 +76,7 @@ def everywhere(
 
 def pings(cluster: Cluster, host: str, address: str) -> bool:
     """Tell whether the container of a host reaches an address."""
-    words = ("exec", f"probe-{host}", "ping", "-c", "1", "-W", "1", address)
+    words = ("process", "exec", f"probe-{host}", "ping", "-c", "1", "-W", "1", address)
     return cluster.attempt(host, *words).returncode == 0
 
 

@@ -92,7 +92,7 @@ class Service:
             client.control.RemoveService(control_pb2.RemoveServiceRequest(service_id=self.id))
         for host in set(self.tasks.values()):
             wait_until(
-                lambda host=host: self.name not in self.cluster.swarm(host, "ps", "-a"),
+                lambda host=host: self.name not in self.cluster.swarm(host, "process", "ps", "-a"),
                 seconds=30,
                 what=lambda host=host: f"tasks of {self.name} stay on {host}",
             )
