@@ -28,12 +28,11 @@ if __name__ == "__main__":
 
 import structlog
 
-from agent.keeper import guard, legacy, protocol
+from agent.keeper import guard, protocol
 from agent.keeper.activation import SocketActivation
 from agent.keeper.order_listener import OrderListener
 from agent.keeper.protocol import API, DNS, GUARD, ORDERS, READY, Held
 from agent.keeper.standby import Standby
-from agent.lifecycle.supervision import first_of
 from swarm.contract import KEEPER_NAME
 from swarm.process.log import configure
 from swarm.process.stderr import write_in_background
@@ -71,9 +70,6 @@ async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: soc
             finally:
                 await server.drain()
 
-    async def serve_api(held: Held) -> None:
-        await first_of(standby.serve_api(held, daemon), legacy.offer(held))
-
     async def take_orders(_: Held) -> None:
         listener = OrderListener(run_dir, before_signal=SocketActivation(daemon).turn_off)
         while True:
@@ -88,7 +84,7 @@ async def stand_by(run_dir: Path, daemon: int, entries: list[Held], control: soc
             control,
             {
                 DNS: serve_dns,
-                API: serve_api,
+                API: functools.partial(standby.serve_api, daemon=daemon),
                 GUARD: guard.restore_table,
                 ORDERS: take_orders,
             },

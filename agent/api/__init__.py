@@ -12,7 +12,6 @@ Start reading at ``service``.
 - ``docker``: the Docker API socket, which ``agent.keeper`` keeps open while no daemon runs.
 - ``redirect``: points the engine's default socket path to the Docker API socket.
 - ``errors``: maps exceptions to gRPC statuses.
-- ``standby``: an entry point that release 0.3.0 runs during an upgrade.
 
 ``swarm process run --network blue`` takes this path:
 

@@ -23,7 +23,6 @@ from typing import Final
 
 import structlog
 
-from agent.api import old_processes
 from agent.config import Options
 from agent.engines.detect import SOCKETS
 from agent.keeper.keeper import SocketKeeper
@@ -129,7 +128,7 @@ class DockerSocket:
 
     async def run_detached(self) -> None:
         """Until cancelled, serve local clients from a process that outlives this daemon."""
-        remote, _ = await self._open_port()
+        remote = await self._open_port()
         if remote is not None:
             remote.close()  # It stays closed for now, but its settings already apply.
         while True:
@@ -142,14 +141,7 @@ class DockerSocket:
     async def run(self) -> None:
         """Run the API process whenever clients connect. Cancellation retires the process."""
         await self._process.retire()
-        remote, port = await self._open_port()
-        enforcing = asyncio.create_task(old_processes.enforce(self._path.parent, port))
-        try:
-            await self._serve_sockets(remote)
-        finally:
-            enforcing.cancel()
-
-    async def _serve_sockets(self, remote: socket.socket | None) -> None:
+        remote = await self._open_port()
         if self._listener is None:
             return
         local = self._listener.fileno()
@@ -173,7 +165,7 @@ class DockerSocket:
                 command += ["--tls-files", *map(str, self._tls)]
             await self._serve(command, [local, remote.fileno()])
 
-    async def _open_port(self) -> tuple[socket.socket | None, TlsPort]:
+    async def _open_port(self) -> socket.socket | None:
         """Try to open the TLS port, and tell the retired processes whom this daemon admits."""
         remote = None
         if self._remote is not None and self._listener is not None:
@@ -186,7 +178,7 @@ class DockerSocket:
             announce(self._path.parent, port)
         except OSError as error:
             log.warning("engineapi.remote.unannounced", reason=str(error))
-        return remote, port
+        return remote
 
     async def _serve(self, command: Sequence[str], descriptors: Sequence[int]) -> None:
         backoff = Backoff(RESTART_PAUSE, MAX_RESTART_PAUSE)

@@ -9,8 +9,7 @@ The keeper also tells the managers which tasks have exited, and stops tasks on t
 ``orders`` has that logic, and ``order_listener``, ``order_port``, ``order_files`` and
 ``activation`` connect it to the host.
 
-``kept_socket`` is a shortcut for a single socket that only needs to
-stay open. :mod:`agent.keeper.legacy` handles earlier releases.
+``kept_socket`` is a shortcut for a single socket that only needs to stay open.
 
 To keep another kind of socket, add it to ``protocol.KINDS``, look for it in
 ``SocketKeeper.inherited`` at the start, and pass it to ``SocketKeeper.hold``.

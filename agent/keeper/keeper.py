@@ -5,15 +5,15 @@ from __future__ import annotations
 import contextlib
 import socket
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
 import structlog
 
-from agent.keeper import legacy, protocol
+from agent.keeper import protocol
 from agent.keeper.parking import EntryId, ParkedSockets
-from agent.keeper.protocol import API, DNS, READY, Held
+from agent.keeper.protocol import DNS, READY, Held
 from agent.keeper.shell import start_keeper
 from agent.lifecycle import processes
 from agent.lifecycle.processes import readable
@@ -48,25 +48,17 @@ class SocketKeeper:
 
     def take_over(self) -> None:
         """Receive the previous daemon's sockets from its keeper process. This call blocks."""
-        legacy.cancel_stop_timer(self._path.parent)
-        self._inherit(self._path, socket.SOCK_SEQPACKET, protocol.receive)
-        if not self.inherited[API]:
-            self._inherit(self._path.with_name(legacy.CONTROL), socket.SOCK_STREAM, legacy.receive)
-
-    def _inherit(
-        self, path: Path, kind: socket.SocketKind, receive: Callable[[socket.socket], list[Held]]
-    ) -> None:
-        previous = socket.socket(socket.AF_UNIX, kind)
+        previous = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         previous.settimeout(protocol.TIMEOUT)
         self._previous[previous] = set()
         with contextlib.suppress(OSError):  # there is no keeper
-            previous.connect(str(path))
+            previous.connect(str(self._path))
             if not processes.is_readable(previous.fileno(), protocol.TIMEOUT):
                 # Its sockets are lost, but while it lives, nobody can bind their ports again.
                 is_killed = processes.kill(self._path.with_name(PID_FILE))
                 log.warning("keeper.unresponsive", seconds=protocol.TIMEOUT, killed=is_killed)
                 return
-            for held in receive(previous):
+            for held in protocol.receive(previous):
                 if held.kind not in protocol.KINDS or not held.is_needed:
                     held.close()
                     continue
@@ -153,11 +145,6 @@ class SocketKeeper:
     def _activate(self) -> None:
         """Make the keeper process read its queues, which can no longer be changed afterwards."""
         self._has_left = True
-        if self._parked is not None:
-            with contextlib.suppress(OSError):  # If this fails, some sockets are not held.
-                self._parked.flatten()
-        for held in self._held.pop(API, {}).values():
-            legacy.leave_if_downgraded(held)
         self._disconnect()
 
     def stop(self) -> None:
@@ -167,7 +154,7 @@ class SocketKeeper:
             self._process.wait()
         self._disconnect()
         self._process = None
-        for path in (self._path, *map(self._path.with_name, (PID_FILE, legacy.CONTROL))):
+        for path in (self._path, self._path.with_name(PID_FILE)):
             path.unlink(missing_ok=True)
 
     def _disconnect(self) -> None:
@@ -200,7 +187,7 @@ class SocketKeeper:
     def _start(self) -> ParkedSockets:
         self._disconnect()
         self._parked = ParkedSockets()
-        with protocol.listen(self._path, socket.SOCK_SEQPACKET) as control:
+        with protocol.listen(self._path) as control:
             descriptors = (self._parked.fileno(), control.fileno())
             self._process = start_keeper(self._path.parent, descriptors)
         processes.write_pid_file(self._path.with_name(PID_FILE), self._process.pid)

@@ -6,8 +6,8 @@ After an upgrade or a downgrade, another release reads them, so their formats ma
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
-import time
 from collections.abc import Callable
 from json.encoder import encode_basestring_ascii as quote
 from pathlib import Path
@@ -64,10 +64,8 @@ def stop_signals(run_dir: Path) -> dict[str, float]:
     times: dict[str, float] = {}
     for line in lines:
         task_id, _, text = line.partition(" ")
-        try:
+        with contextlib.suppress(ValueError):  # A full disk has cut the line short.
             times.setdefault(task_id, float(text))
-        except ValueError:  # Compatibility with 0.7: its keeper records no time.
-            times.setdefault(task_id, time.monotonic())
     return times
 
 

@@ -35,7 +35,7 @@ class OrderListener:
     Args:
         run_dir: has the daemon's briefing.
         before_signal: is called in a thread before a task is sent any signal.
-        port: opens the sockets.
+        port: opens the socket.
         processes: finds the tasks' processes.
     """
 

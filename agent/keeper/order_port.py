@@ -1,9 +1,7 @@
-"""The sockets on the gossip port through which the leader reaches a node without a daemon.
+"""The socket on the gossip port through which the leader reaches a node without a daemon.
 
 Requests come over TCP, because its replies pass every firewall that admits gossip. The leader ends
 its request by closing its half of the connection.
-
-Compatibility with 0.8: its leader sends each order as a UDP datagram.
 """
 
 from __future__ import annotations
@@ -12,7 +10,7 @@ import asyncio
 import contextlib
 import socket
 from collections import deque
-from typing import Any, Final
+from typing import Final
 
 from agent.lifecycle.processes import readable
 from swarm.contract import GOSSIP_PORT
@@ -30,21 +28,19 @@ class OrderPort:
     def __init__(self, host: str, port: int = GOSSIP_PORT) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with contextlib.ExitStack() as sockets:
-            self._datagrams = sockets.enter_context(socket.socket(family, socket.SOCK_DGRAM))
             self._listener = sockets.enter_context(socket.socket(family, socket.SOCK_STREAM))
             self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             limit_segments(self._listener)
-            for sock in (self._datagrams, self._listener):
-                sock.setblocking(False)
-                sock.bind((host, port))
+            self._listener.setblocking(False)
+            self._listener.bind((host, port))
             self._listener.listen()
             sockets.pop_all()
         self._limiter = ConnectionLimiter[socket.socket](CONNECTION_LIMITS)
         self._incomplete: dict[socket.socket, bytes] = {}
         self._complete: list[socket.socket] = []
-        self._requests: deque[tuple[bytes, Any]] = deque()
+        self._requests: deque[tuple[bytes, socket.socket]] = deque()
 
-    async def receive(self, seconds: float | None) -> tuple[bytes, Any] | None:
+    async def receive(self, seconds: float | None) -> tuple[bytes, socket.socket] | None:
         """Wait up to ``seconds`` for input. Return a request and its sender if one is complete.
 
         The request must be answered before the next call, or not at all.
@@ -52,13 +48,11 @@ class OrderPort:
         if not self._requests:
             while self._complete:
                 self._complete.pop().close()
-            sockets = (self._datagrams, self._listener, *self._incomplete)
+            sockets = (self._listener, *self._incomplete)
             await readable(*(sock.fileno() for sock in sockets), within=seconds)
             await self._accept()
             for connection in tuple(self._incomplete):
                 self._read(connection)
-            with contextlib.suppress(OSError):
-                self._requests.append(self._datagrams.recvfrom(MAX_ORDER + 1))
         return self._requests.popleft() if self._requests else None
 
     async def _accept(self) -> None:
@@ -89,14 +83,10 @@ class OrderPort:
             self._complete.append(connection)
             self._requests.append((self._incomplete.pop(connection), connection))
 
-    def send(self, answer: bytes, receiver: Any) -> None:
-        with contextlib.suppress(OSError):  # The leader repeats its request.
-            if isinstance(receiver, socket.socket):
-                with receiver:
-                    receiver.send(answer)
-            else:
-                self._datagrams.sendto(answer, receiver)
+    def send(self, answer: bytes, connection: socket.socket) -> None:
+        with contextlib.suppress(OSError), connection:  # The leader repeats its request.
+            connection.send(answer)
 
     def close(self) -> None:
-        for sock in (self._listener, self._datagrams, *self._incomplete, *self._complete):
+        for sock in (self._listener, *self._incomplete, *self._complete):
             sock.close()

@@ -99,15 +99,6 @@ class ParkedSockets:
         """Add a last entry, just before the keeper process reads them all."""
         self._main.extend([held])
 
-    def flatten(self) -> None:
-        """Move all entries into the main queue, just before the keeper process reads them.
-
-        Compatibility with 0.4: after a downgrade, the keeper reads only that queue.
-        """
-        for queue in self._inner:
-            queue.replace(())
-            self._main.extend(queue.open_entries())
-
     def close(self) -> None:
         for queue in (self._main, *self._inner):
             queue.close()

@@ -31,12 +31,9 @@ KINDS: Final = (DNS, API, ESP, HOST_ESP, PORT, GUARD, ORDERS)
 QUEUE: Final = "queue"
 """The kind of a socket that has more entries to read. Only keeper processes receive one."""
 READY: Final = "ready"
-"""The kind of a socket that the keeper process closes as soon as it answers DNS queries.
+"""The kind of a socket that the keeper process closes as soon as it answers DNS queries."""
 
-Compatibility with 0.5 and earlier: it has no path, so their keepers close it within a second.
-"""
-
-CONTROL_SOCKET: Final = "dns.sock"  # Compatibility with 0.3 and earlier: 0.3.0 expects this name.
+CONTROL_SOCKET: Final = "dns.sock"
 TIMEOUT: Final = 10.0
 
 _BATCH: Final = 32
@@ -79,8 +76,7 @@ class Held(NamedTuple):
 def send(channel: socket.socket, entries: Collection[Held]) -> int:
     """Send sockets and their metadata over ``channel``, and return the number of messages.
 
-    Compatibility with 0.3 and earlier: other kinds than DNS are sent one per message, because 0.3.0
-    ignores messages with a single socket.
+    DNS servers are sent in batches, and all other entries in one message each.
     """
     set_buffer(channel, socket.SO_SNDBUF, _QUEUE)
     servers = [held for held in entries if held.kind == DNS]
@@ -140,11 +136,11 @@ def adopt(descriptor: int) -> socket.socket:
     return lifted(sock)
 
 
-def listen(path: Path, kind: socket.SocketKind) -> socket.socket:
+def listen(path: Path) -> socket.socket:
     """Listen on a control socket at ``path``, atomically replacing any existing one."""
     staged = path.with_suffix(".new")
     staged.unlink(missing_ok=True)
-    with socket.socket(socket.AF_UNIX, kind) as control:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as control:
         control.bind(str(staged))
         staged.chmod(0o600)  # Any client that connects receives the sockets.
         control.listen()

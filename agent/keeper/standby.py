@@ -96,14 +96,13 @@ class Standby:
                     held.close()
             successor.shutdown(socket.SHUT_WR)
 
-    async def serve_api(self, held: Held, daemon: int | None = None) -> None:
+    async def serve_api(self, held: Held, daemon: int) -> None:
         """Serve the Docker API if no daemon starts in time, so that the engine stays usable.
 
         The API process outlives this keeper and any daemon that fails to start.
         """
-        if daemon is not None:
-            with contextlib.suppress(OSError):
-                await readable(libc.pidfd_open(daemon))  # it may still be shutting down
+        with contextlib.suppress(OSError):
+            await readable(libc.pidfd_open(daemon))  # it may still be shutting down
         if not read_crashes(self._path.parent).is_repeated:
             await asyncio.sleep(GRACE_SECONDS)
         while True:

@@ -20,7 +20,6 @@ from agent.keeper.kept_socket import KeptSocket
 from agent.keeper.order_listener import OrderListener
 from agent.keeper.orders import Briefing
 from agent.keeper.protocol import ORDERS
-from agent.keeper.shell import is_downgraded
 from agent.lifecycle.supervision import cancel
 from agent.member.state import MemberInfo
 from agent.member.stoppable_tasks import StoppableTasks
@@ -77,7 +76,7 @@ class KeeperBriefer:
 
     def contact(self, info: MemberInfo) -> KeeperContact | None:
         """Return how the managers can reach the keeper, or None if it will take no orders."""
-        if self._duty is None or is_downgraded():
+        if self._duty is None:
             return None
         return KeeperContact(address=info.addresses.advertise, key=self._key)
 

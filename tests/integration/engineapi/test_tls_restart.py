@@ -2,22 +2,17 @@
 
 import asyncio
 import contextlib
-import json
 import socket
 import ssl
-import sys
 
 import pytest
 from support.docker.operator_ca import OperatorCa
 from support.waiting import until
 
-from agent.api import old_processes
 from agent.api.docker import DockerSocket
 from agent.config import Options
 from agent.keeper.keeper import SocketKeeper
-from agent.lifecycle import processes
 from agent.lifecycle.side_jobs import SIDE_JOBS
-from swarm.contract import RETIRED_API_PID_FILE
 from swarm.docker import tls_port
 from swarm.docker.tls_port import TlsPort
 from swarm.errors import HostError
@@ -221,39 +216,3 @@ def test_a_wildcard_covers_the_addresses_of_its_ip_versions(own_ports, listen, h
     addresses = ["127.0.0.1", "::ffff:127.0.0.1", "::1"]
     assert [address for address in addresses if port.listens_on(address, 2376)] == reached
     assert not port.listens_on(reached[0], 2377)
-
-
-@pytest.mark.parametrize(
-    ("release", "change", "is_killed"),
-    [
-        ("0.12.0", "nothing", False),
-        ("0.12.0", "ca", True),
-        ("0.12.0", "files", True),
-        ("0.12.0", "port", True),
-        ("0.13.0", "port", False),
-    ],
-)
-async def test_a_process_that_reads_no_announcements_is_killed(
-    tmp_path, monkeypatch, release, change, is_killed
-):
-    monkeypatch.setattr(old_processes, "HANDOVER_SECONDS", 0)
-    files = OperatorCa().write_server_files(tmp_path)
-    path = tmp_path / RETIRED_API_PID_FILE.format(pid=1)
-    command = [sys.executable, "-c", "import time; time.sleep(60)", "--tls-fd", "--tls-files"]
-    with (
-        socket.create_server(("127.0.0.1", 0)) as listener,
-        socket.create_connection(listener.getsockname()),
-        listener.accept()[0] as accepted,
-    ):
-        old = processes.start([*command, *map(str, files)], path, descriptors=[accepted.fileno()])
-        record = json.dumps(json.loads(path.read_text()) | {"version": release})
-        written = files.tlscacert.stat().st_ctime
-        await until(lambda: path.write_text(record) and path.stat().st_mtime > written)
-        if change == "ca":
-            files.tlscacert.write_bytes(OperatorCa().pem)
-        port = TlsPort.of(listener, None if change == "files" else files)
-        await old_processes.enforce(tmp_path, TlsPort() if change == "port" else port)
-        has_ended = old.child.poll() is not None
-        old.child.kill()
-        await processes.wait(old, path)
-    assert has_ended is is_killed

@@ -6,10 +6,12 @@ import os
 import socket
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
 import pytest
+from support.lab.releases import LAST, PROJECT, Release
 from support.waiting import eventually
 
 from agent.keeper import protocol, standby
@@ -17,12 +19,9 @@ from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.keeper.parking import QUEUE_SIZE
 from agent.keeper.protocol import API, DNS, PORT, Held
+from swarm.net.sockets import listen_unix
 
 pytestmark = [pytest.mark.long, pytest.mark.netns]
-
-ROOT = Path(__file__).parents[3]
-TWO_KEEPERS = "5dc0dcb6"
-"""Release 0.3.0."""
 
 
 @pytest.fixture
@@ -148,11 +147,14 @@ async def test_the_keepers_api_process_outlives_a_daemon_that_fails_to_start(tmp
     monkeypatch.setattr(standby, "GRACE_SECONDS", 0)
     monkeypatch.setattr(standby, "POLL_SECONDS", 0.01)
     path, process = tmp_path / "docker.sock", standby.Standby(tmp_path)
-    listener = protocol.listen(path, socket.SOCK_STREAM)
+    listener = listen_unix(path)
     held = Held(API, API, str(path), [[sys.executable, "-c", ECHO]], [listener])
-    with protocol.listen(tmp_path / protocol.CONTROL_SOCKET, socket.SOCK_SEQPACKET) as control:
+    ended = await asyncio.create_subprocess_exec("true")
+    await ended.wait()
+    serve_api = partial(process.serve_api, daemon=ended.pid)
+    with protocol.listen(tmp_path / protocol.CONTROL_SOCKET) as control:
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
-            group.create_task(process.run([held], control, {API: process.serve_api}))
+            group.create_task(process.run([held], control, {API: serve_api}))
             for _ in range(2):
                 reader, writer = await asyncio.open_unix_connection(path)
                 with contextlib.closing(writer):
@@ -168,25 +170,17 @@ DAEMON = """
 import pathlib, socket, sys
 from agent.api.docker import DockerSocket
 from agent.config import Options
+from agent.keeper.keeper import SocketKeeper
+from agent.keeper.protocol import Held
 folder = pathlib.Path(sys.argv[1])
-options, netns = Options(run_dir=folder, engine=folder / "no.sock"), str(folder / "netns")
-if sys.argv[2] == "old":
-    from agent.dns.keeper import Keeper, Parked
-    keeper, api = Keeper(folder), DockerSocket(options)
-    api.open()
-    sockets = socket.socket(type=socket.SOCK_DGRAM), socket.create_server(("127.0.0.1", 0))
-    box = keeper.take_over().get("box") or Parked("box", netns, (), (), *sockets)
-    keeper.park([box])
-    keeper.relieve()
-    print(box.tcp.getsockname(), flush=True)
-else:
-    from agent.keeper.keeper import SocketKeeper
-    keeper = SocketKeeper(folder)
-    keeper.take_over()
-    api = DockerSocket(options, keeper)
-    api.open()
-    keeper.hold("dns", [box := keeper.inherited["dns"].pop("box")])
-    print(box.sockets[1].getsockname(), flush=True)
+keeper = SocketKeeper(folder)
+keeper.take_over()
+api = DockerSocket(Options(run_dir=folder, engine=folder / "no.sock"), keeper)
+api.open()
+sockets = socket.socket(type=socket.SOCK_DGRAM), socket.create_server(("127.0.0.1", 0))
+new_box = Held("dns", "box", str(folder / "netns"), ((), ()), sockets)
+keeper.hold("dns", [box := keeper.inherited["dns"].pop("box", new_box)])
+print(box.sockets[1].getsockname(), flush=True)
 sys.stdin.read()
 keeper.leave()
 """
@@ -205,20 +199,17 @@ def is_listening(path):
         return client.connect_ex(str(path)) == 0
 
 
-@pytest.mark.parametrize("in_place", [True, False])
-def test_sockets_survive_an_upgrade_and_a_downgrade(tmp_path, netns, in_place):
+def test_sockets_survive_an_upgrade_and_a_downgrade(tmp_path, netns, capfd):
     """A package replaces the files in place, so a keeper runs the code of the other release."""
-    trees, installed = {"old": tmp_path / "old", "new": ROOT}, tmp_path / "installed"
-    archive = tmp_path / "old.tar"
-    subprocess.run(["git", "archive", "-o", archive, TWO_KEEPERS, "agent"], cwd=ROOT, check=True)
-    trees["old"].mkdir()
-    subprocess.run(["tar", "-xf", archive], cwd=trees["old"], check=True)
+    trees = {"old": Release.extract(LAST, tmp_path / "old").source, "new": PROJECT}
+    installed = tmp_path / "installed"
+    capfd.readouterr()
     installed.symlink_to(trees["old"])
     path, mounted, addresses = tmp_path / "docker.sock", tmp_path / "mounted", set()
-    for release, following in (("old", "new"), ("new", "old"), ("old", "old")):
+    for following in ("new", "old", "old"):
         with subprocess.Popen(
-            [sys.executable, "-P", "-c", DAEMON, tmp_path, release],
-            env=os.environ | {"PYTHONPATH": str(installed if in_place else trees[release])},
+            [sys.executable, "-P", "-c", DAEMON, tmp_path],
+            env=os.environ | {"PYTHONPATH": str(installed)},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         ) as daemon:
@@ -226,13 +217,13 @@ def test_sockets_survive_an_upgrade_and_a_downgrade(tmp_path, netns, in_place):
             if not mounted.exists():
                 mounted.hardlink_to(path)  # holds on to the inode, as a bind mount does
             assert path.samefile(mounted)
-            eventually(lambda: keepers(tmp_path), 2 if release == "old" else 1)
+            eventually(lambda: keepers(tmp_path), 1)
             installed.unlink()
             installed.symlink_to(trees[following])
         assert daemon.returncode == 0
-        eventually(lambda: is_listening(tmp_path / "keeper.sock"), True)
     assert len(addresses) == 1
     assert is_listening(mounted)
+    assert not capfd.readouterr().err
 
 
 def test_a_kept_socket_passes_through_daemons_that_never_use_it(tmp_path):

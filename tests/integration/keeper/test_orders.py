@@ -81,7 +81,7 @@ def ask(*task_ids, encode=keeper_protocol.encode_order):
 
 
 def is_free(port):
-    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+    with socket.socket() as sock:
         try:
             sock.bind(("127.0.0.1", port))
         except OSError:
@@ -90,7 +90,8 @@ def is_free(port):
 
 
 def await_listening():
-    eventually(Path("/proc/thread-self/net/udp").read_text, lambda it: f":{GOSSIP_PORT:X}" in it)
+    listening = f":{GOSSIP_PORT:X} 00000000:0000 0A"
+    eventually(Path("/proc/thread-self/net/tcp").read_text, lambda it: listening in it)
 
 
 @pytest.mark.parametrize(
@@ -116,11 +117,9 @@ def filter_input(*rules):
         nft.run(f"add table inet t\nflush table inet t\ntable inet t {{ chain c {{ {chain}; }}; }}")
 
 
-def test_answers_pass_a_stateless_firewall_and_orders_also_work_over_udp(run_dir, task):
+def test_answers_pass_a_stateless_firewall(run_dir, task):
     stop_daemon(run_dir, task)
     await_listening()
-    filter_input(f"tcp dport {GOSSIP_PORT} reject with tcp reset")  # like a keeper of 0.8
-    eventually(ask, ())
     filter_input(f"th dport {GOSSIP_PORT} accept", "tcp flags ack accept", "drop")
     eventually(lambda: ask("t1", encode=keeper_protocol.encode_query), (True,))
     assert task.poll() is None
@@ -171,7 +170,7 @@ def test_the_port_is_left_to_a_starting_daemon_and_taken_back_if_that_fails(run_
 def leave_socket(run_dir, kind, key):
     (marker := run_dir / "socket.kept").touch()
     keeper = SocketKeeper(run_dir)
-    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+    with socket.socket() as sock:
         sock.bind(("127.0.0.1", 8080))
         keeper.hold(kind, [Held(kind, key, str(marker), (), [sock])])
         keeper.leave()
@@ -179,7 +178,7 @@ def leave_socket(run_dir, kind, key):
 
 
 def test_a_keeper_that_does_not_answer_loses_its_ports(run_dir, monkeypatch):
-    keeper = leave_socket(run_dir, PORT, "udp 127.0.0.1 8080")
+    keeper = leave_socket(run_dir, PORT, "tcp 127.0.0.1 8080")
     keeper.send_signal(signal.SIGSTOP)
     assert not is_free(8080)
     monkeypatch.setattr(protocol, "TIMEOUT", 0.1)
@@ -198,39 +197,14 @@ def test_a_failed_duty_is_logged_and_keeps_its_socket(run_dir, capfd):
 
 def test_the_keeper_does_not_hold_the_daemons_pipe_open(tmp_path):
     script = (
-        "import pathlib, sys; from agent.keeper.shell import start_shell;"
-        "start_shell('echo failed >&2', [], pathlib.Path(sys.argv[1]), [])"
+        "import pathlib, sys; from agent.keeper.shell import start_keeper;"
+        "sys.executable = '/missing/python'; start_keeper(pathlib.Path(sys.argv[1]), [])"
     )
     daemon = subprocess.run(
         [sys.executable, "-c", script, tmp_path], capture_output=True, check=True
     )
-    assert b"failed" not in daemon.stderr
-    eventually((tmp_path / shell.LOG_FILE).read_text, "failed\n")
-
-
-def test_after_a_downgrade_the_shell_runs_the_old_entry_point(tmp_path, monkeypatch):
-    (python := tmp_path / "python").write_text(f'#!/bin/sh\necho "$@" >{tmp_path}/arguments\n')
-    python.chmod(0o755)
-    (entry_point := tmp_path / "main.py").touch()
-    monkeypatch.setattr(sys, "executable", str(python))
-    monkeypatch.setattr(shell, "_ENTRY_POINT", entry_point)
-    with shell.start_keeper(tmp_path, []):
-        entry_point.unlink()
-        assert shell.is_downgraded()
-    assert f"-m agent.dns_standby {tmp_path} " in (tmp_path / "arguments").read_text()
-
-
-def test_the_shell_of_an_earlier_release_finds_the_entry_point(run_dir):
-    parked, queue = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    parked.close()
-    with (
-        queue,
-        protocol.listen(run_dir / protocol.CONTROL_SOCKET, socket.SOCK_SEQPACKET) as control,
-    ):
-        descriptors = queue.fileno(), control.fileno()
-        arguments = map(str, (run_dir, os.getpid(), *descriptors))
-        command = [sys.executable, "-P", "-m", "agent.dns_standby", *arguments]
-        assert subprocess.run(command, pass_fds=descriptors, check=False).returncode == 0
+    assert b"/missing/python" not in daemon.stderr
+    eventually((tmp_path / shell.LOG_FILE).read_text, lambda it: "/missing/python" in it)
 
 
 @pytest.mark.parametrize(

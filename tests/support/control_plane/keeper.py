@@ -20,7 +20,7 @@ LOAD_SECONDS = 0.3, 4
 
 
 class OrderPort:
-    """A host's UDP port 7946, for whichever process has bound it."""
+    """A host's TCP port 7946, for whichever process has bound it."""
 
     def __init__(self, _):
         self.thread = asyncio.get_running_loop()
@@ -141,23 +141,16 @@ class Keeper(SocketKeeper):
             self.inherited[held.kind][held.key] = held
             self._previous.setdefault(previous, set()).add(held.kind)
         for kind, entries in self.inherited.items():
-            self._set_held(kind, entries.values())
-
-    def _set_held(self, kind, entries):
-        if hasattr(self, "change"):
-            self._held[kind] = {held.key: held for held in entries}
-        else:  # Compatibility with 0.9 and earlier.
-            self._held[kind] = list(entries)
+            self._held[kind] = dict(entries)
 
     async def run(self):
         """The process never dies."""
 
     def _park(self, *_):
-        for kind, stored in self._held.items():
-            entries = list(stored.values() if isinstance(stored, dict) else stored)
-            for held in entries:
+        for entries in self._held.values():
+            for key, held in entries.items():
                 held.close()
-            self._set_held(kind, [held._replace(sockets=(_Socket(),)) for held in entries])
+                entries[key] = held._replace(sockets=(_Socket(),))
         self._entries = list(self._open_entries(self._held))
 
     _entries = ()
