@@ -4,8 +4,7 @@
 Docker engines are exempt.
 
 A new format in the log, in gossip or in an RPC takes two releases to introduce. The first release
-can read it, and only the second writes it. A worker can be many releases older than its managers,
-so they must keep serving the older formats.
+can read it, and only the second writes it.
 """
 
 from __future__ import annotations
@@ -20,6 +19,9 @@ VERSION = "0.14.0"
 Reading it from that metadata instead would cost every process 1 MiB.
 """
 
+_MAX_SHOWN = 40
+"""Number of characters of another node's version that an error repeats."""
+
 
 def version() -> str:
     """Return the version of this program."""
@@ -27,7 +29,7 @@ def version() -> str:
 
 
 def require_compatible(who: str, theirs: str, ours: str = "") -> None:
-    """Check that a node has our major version, and is at most one minor release ahead of ours.
+    """Check that a running node is at most one minor release away from us.
 
     ``who`` names the node in the error.
 
@@ -35,16 +37,34 @@ def require_compatible(who: str, theirs: str, ours: str = "") -> None:
         PreconditionError: the version is incompatible or malformed.
     """
     ours = ours or version()
+    require_not_ahead(who, theirs, ours)
     major, minor = _release_untrusted(ours)
-    other_major, other_minor = _release_untrusted(theirs)
-    if other_major == major and other_minor <= minor + 1:
+    if _release_untrusted(theirs) >= (major, minor - 1):
         return
-    older_major, older_minor = min((major, minor), (other_major, other_minor))
+    steps = f"drain it, install {ours} and reboot it"
+    if minor:
+        steps = f"upgrade it to {major}.{minor - 1}.0 first, or {steps}"
     raise PreconditionError(
-        f"{who} has Overswarm {theirs}, which does not work with {ours}: "
-        f"upgrade the older one to {older_major}.{older_minor + 1} first, "
-        "and then to each further minor release"
+        f"{who} has Overswarm {theirs[:_MAX_SHOWN]}, which does not work with {ours}; {steps}"
     )
+
+
+def require_not_ahead(who: str, theirs: str, ours: str = "") -> None:
+    """Check that a version is at most one minor release ahead of ours.
+
+    This is the whole rule for a stored version, because stored data of every release must open.
+
+    Raises:
+        PreconditionError: the version is too new or malformed.
+    """
+    ours = ours or version()
+    major, minor = _release_untrusted(ours)
+    if _release_untrusted(theirs) > (major, minor + 1):
+        raise PreconditionError(
+            f"{who} has Overswarm {theirs[:_MAX_SHOWN]}, which does not work with {ours}; "
+            f"upgrade the older one to {major}.{minor + 1} first, "
+            "and then to each further minor release"
+        )
 
 
 def require_compatible_server(host: str, theirs: str, ours: str = "") -> None:
@@ -69,5 +89,5 @@ def require_compatible_server(host: str, theirs: str, ours: str = "") -> None:
 def _release_untrusted(text: str) -> tuple[int, int]:
     match = re.match(r"(\d{1,6})\.(\d{1,6})(?!\d)", text, re.ASCII)
     if match is None:
-        raise PreconditionError(f"{text[:40]!r} is not a version of Overswarm")
+        raise PreconditionError(f"{text[:_MAX_SHOWN]!r} is not a version of Overswarm")
     return int(match[1]), int(match[2])

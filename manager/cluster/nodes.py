@@ -44,7 +44,6 @@ from swarm.model import (
     TaskState,
 )
 from swarm.presence import MEANINGS, Presence, advance, presence_of, signal_of
-from swarm.release import require_compatible
 
 TOO_MANY_MANAGERS: Final = (
     f"the swarm already has {MAX_VOTERS} managers; more would only slow down every write"
@@ -256,11 +255,9 @@ def runs_own_agent(description: NodeDescription | None) -> bool:
     return AGENT_VERSION_LABEL in engine_of(description).labels
 
 
-def check_version(name: str, description: NodeDescription | None) -> None:
-    """Raise PreconditionError if a node runs an incompatible release of Overswarm."""
-    theirs = engine_of(description).labels.get(AGENT_VERSION_LABEL)
-    if theirs is not None:
-        require_compatible(name, theirs)
+def release_of(description: NodeDescription | None) -> str | None:
+    """Return a node's version of Overswarm. None for a Docker engine, or until it registers."""
+    return engine_of(description).labels.get(AGENT_VERSION_LABEL)
 
 
 def can_run(description: NodeDescription | None, runtime: str) -> bool:

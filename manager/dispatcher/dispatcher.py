@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final
+from typing import Final, NoReturn
 
 import structlog
 
@@ -24,8 +24,8 @@ from manager.cluster.changes import ChangeFeed, transact_in_batches
 from manager.cluster.cluster import removed_addresses
 from manager.cluster.network_keys import next_keys
 from manager.cluster.nodes import (
-    check_version,
     register_node,
+    release_of,
     report_clones,
     runs_own_agent,
     set_presence,
@@ -33,7 +33,7 @@ from manager.cluster.nodes import (
 from manager.cluster.requirements import why_refused
 from manager.cluster.restore import refuse_node_of_live_swarm, unconfirmed_services
 from manager.cluster.runtime_spec import FileReference
-from manager.cluster.tasks import give_up_task
+from manager.cluster.tasks import give_up_task, is_live
 from manager.dispatcher.admission import Admission, TermEndedError, return_pause
 from manager.dispatcher.assignments import (
     ADDRESS_DELAY,
@@ -51,6 +51,8 @@ from manager.dispatcher.sessions import Sessions, heartbeat_period
 from manager.dispatcher.stop_leases import StopLeases
 from manager.dispatcher.task_status import after_report, as_stored
 from manager.store import Change, Store, Transaction
+from swarm.compat_messages import is_refusal
+from swarm.contract import REFUSED_PREFIX
 from swarm.errors import (
     InvariantError,
     NotFoundError,
@@ -78,7 +80,17 @@ from swarm.model import (
 )
 from swarm.net.pacer import Pacer
 from swarm.net.sockets import split_target
-from swarm.presence import MASS_LOSS, MEANINGS, LiveTasks, Presence, Signal, presence_of, signal_of
+from swarm.presence import (
+    MASS_LOSS,
+    MEANINGS,
+    LiveTasks,
+    Presence,
+    Signal,
+    meaning_of,
+    presence_of,
+    signal_of,
+)
+from swarm.release import require_compatible
 from swarm.reports.stalls import Part
 from swarm.timing import MISSED_HEARTBEATS
 from swarm.util.durations import SECOND
@@ -266,10 +278,10 @@ class Dispatcher:
         if manager is not None:  # its agent may connect over loopback or the local socket
             address, _ = split_target(manager.addr)
         self._check_clone(node_id, session_id, address)
-        check_version("this node", description)
+        if reason := _why_incompatible(node_id, description):
+            await self._refuse(node_id, reason, keeps_tasks=self._runs_tasks(node_id))
         if reason := why_refused(self._store.view, node_id, description):
-            await self._store.transact(lambda tx: set_presence(tx, node_id, Presence.DOWN, reason))
-            raise PreconditionError(reason)
+            await self._refuse(node_id, reason, keeps_tasks=False)
         if not session_id or runs_own_agent(description):
             self._engine_keys.pop(node_id, None)  # this node accepts any set of keys
         streams = await self._open_session(
@@ -303,6 +315,28 @@ class Dispatcher:
         finally:
             self._end_session(streams)
             log.info("session.closed", node=node_id)
+
+    async def _refuse(self, node_id: str, reason: str, *, keeps_tasks: bool) -> NoReturn:
+        """Deny a node its session, and show the reason in its status.
+
+        A node that ``keeps_tasks`` is not marked as down. It cannot be told to stop them, so their
+        replacements would run beside them.
+        """
+        presence = Presence.IMPAIRED if keeps_tasks else Presence.DOWN
+        error = PreconditionError(reason)
+        if keeps_tasks:
+            self._close(node_id, error)
+            self._expired.pop(node_id, None)
+            self._stop_leases.forget(node_id)
+            self._sessions.refuse(node_id, self._now())
+        await self._store.transact(lambda tx: set_presence(tx, node_id, presence, reason))
+        raise error
+
+    def _runs_tasks(self, node_id: str) -> bool:
+        """Return whether a node has tasks that may run, and that the managers have not given up."""
+        view = self._store.view
+        has_tasks = any(map(is_live, view.tasks.by_node(node_id)))
+        return has_tasks and not meaning_of(view.nodes.get(node_id)).loses_tasks
 
     async def _open_session(
         self,
@@ -656,6 +690,8 @@ class Dispatcher:
         for node in self._store.view.nodes.all():
             presence = presence_of(node)
             self._sessions.expect(node.id, self._now(), presence)
+            if presence is Presence.IMPAIRED and is_refusal(node.status.message):
+                self._sessions.refuse(node.id, self._now())
             self._stop_leases.take_over(node)
             self._keepers.take_over(node)
             if MEANINGS[presence].runs_tasks:
@@ -759,6 +795,17 @@ async def _paced(streams: Iterable[_Streams]) -> AsyncIterator[_Streams]:
         yield session
         if number % WOKEN_AT_ONCE == 0:
             await asyncio.sleep(0)
+
+
+def _why_incompatible(node_id: str, description: NodeDescription) -> str:
+    """Return why a node's release does not work with ours. Docker engines are exempt."""
+    release = release_of(description)
+    try:
+        if release is not None:
+            require_compatible(description.hostname or node_id, release)
+    except PreconditionError as error:
+        return f"{REFUSED_PREFIX}{error}"
+    return ""
 
 
 def _removed(node_id: str) -> NotFoundError:

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from swarm import timing
 from swarm.contract import GOSSIP_PORT
-from swarm.keeper_protocol import MAX_ORDER, PREFIX
+from swarm.keeper_protocol import MAX_ORDER
 
 AskKeeper: TypeAlias = Callable[[str, bytes], Awaitable[bytes | None]]
 """The signature of :func:`ask_keeper`."""
@@ -21,15 +21,11 @@ async def ask_keeper(address: str, request: bytes) -> bytes | None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with contextlib.suppress(OSError):
         async with asyncio.timeout(timing.KEEPER_TIMEOUT):
-            with contextlib.suppress(ConnectionRefusedError):
-                return await _ask_over_tcp(family, address, request)
-            # Compatibility with 0.8: its keeper takes only orders, and only over UDP.
-            if request.startswith(PREFIX):
-                return await _ask_over_udp(family, address, request)
+            return await _exchange(family, address, request)
     return None
 
 
-async def _ask_over_tcp(family: int, address: str, request: bytes) -> bytes | None:
+async def _exchange(family: int, address: str, request: bytes) -> bytes | None:
     loop = asyncio.get_running_loop()
     with socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as sock:
         await loop.sock_connect(sock, (address, GOSSIP_PORT))
@@ -39,10 +35,3 @@ async def _ask_over_tcp(family: int, address: str, request: bytes) -> bytes | No
         while len(reply) < MAX_ORDER and (data := await loop.sock_recv(sock, MAX_ORDER)):
             reply += data
         return reply or None
-
-
-async def _ask_over_udp(family: int, address: str, order: bytes) -> bytes:
-    # The socket is not connected, because a host with several addresses may reply from another one.
-    with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
-        sock.sendto(order, (address, GOSSIP_PORT))
-        return await asyncio.get_running_loop().sock_recv(sock, MAX_ORDER)

@@ -46,7 +46,7 @@ RATE_LIMIT: Final = 3
 MAX_POSTPONED: Final = int(timing.MAX_POSTPONEMENT * SECOND)
 
 MAX_HOLD: Final = 300 * SECOND
-"""How long a node may be silent during a migration, in nanoseconds."""
+"""How long a node may be silent during a migration or after a refusal, in nanoseconds."""
 
 CUT_OFF_HOLD: Final = 120 * SECOND
 """How long a node stays cut off after a mass loss before it is down, in nanoseconds."""
@@ -140,6 +140,15 @@ class Sessions:
     def hold(self, node_id: str, now: int) -> None:
         """Do not declare a node down until its next session, or for :data:`MAX_HOLD`."""
         self.hold_until(node_id, now + MAX_HOLD)
+
+    def refuse(self, node_id: str, now: int) -> None:
+        """Track a node that runs tasks, but is denied a session and so sends no heartbeats.
+
+        It stays impaired for :data:`MAX_HOLD`, which covers its pauses between attempts, and the
+        restart of its daemon for an upgrade.
+        """
+        self._entries[node_id] = _Entry(presence=Presence.IMPAIRED, deadline=now)
+        self.hold(node_id, now)
 
     def hold_until(self, node_id: str, until: int) -> None:
         """Set the earliest time at which a node may be declared down."""

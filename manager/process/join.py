@@ -181,6 +181,21 @@ async def check_health(dialer: TlsDialer, addr: str, service: str) -> None:
         raise UnavailableError(f"the manager at {addr} is not ready")
 
 
+async def is_current(dialer: TlsDialer, addr: str) -> bool:
+    """Return whether another manager serves ``Releases``, which it answers even without a leader.
+
+    Compatibility with 0.13: its managers do not state their release, but are the first to serve it.
+    """
+    request = grpc_health_pb2.HealthCheckRequest(service="overswarm.v1.Releases")
+    try:
+        async with _connection(dialer, addr) as channel:
+            stub: Any = grpc_health_pb2_grpc.HealthStub(channel)
+            await stub.Check(request, timeout=HEALTH_SECONDS)
+    except PreconditionError:  # It has answered, and does not know the service.
+        return False
+    return True
+
+
 async def has_ended(dialer: TlsDialer, addr: str) -> bool:
     """Wait until the connection to another manager closes, and return whether it has exited.
 

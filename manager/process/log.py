@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import time
 from collections.abc import Mapping
@@ -126,7 +125,7 @@ class LogOpener:
         transport = RaftTransport(
             raft_id=identity.raft_id,
             addr=config.advertise_addr,
-            connect=partial(open_stream, self._dialer, asyncio.get_running_loop()),
+            connect=partial(open_stream, self._dialer),
             addresses=addresses or {},
             seeds=config.join_addrs,
         )
@@ -148,7 +147,7 @@ class LogOpener:
         return OpenedLog(
             log=raft,
             identity=identity,
-            receiver=RaftReceiver(raft, transport),
+            receiver=RaftReceiver(raft, transport, self._dialer),
             duties=(partial(promote_learners, raft),),
         )
 

@@ -22,7 +22,7 @@ from manager.ca.own_certificate import OwnCertificate
 from manager.clock import Clock, utc
 from manager.cluster.changes import ChangeFeed
 from manager.cluster.cluster import forget_expired_certificates
-from manager.cluster.nodes import check_version, demote_lost_managers
+from manager.cluster.nodes import demote_lost_managers, release_of
 from manager.config import ManagerConfig, Mode
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.images.evacuation import evacuate
@@ -70,6 +70,7 @@ from swarm.net.grpc_errors import explain
 from swarm.net.listener import Listener, ListenerFactory, Server, TlsListener
 from swarm.net.sockets import listen_tcp
 from swarm.process.notify import Notifier
+from swarm.release import require_not_ahead
 from swarm.reports.stalls import Part
 from swarm.util.disk import on_disk
 from swarm.util.durations import SECOND
@@ -186,14 +187,12 @@ class Manager:
             raise
 
     def _check_versions(self, replication: Log) -> None:
-        """Check that this release is compatible with the last reported version of every manager.
-
-        This includes the previous release of this manager.
-        """
+        """Check that no manager, including this one, has last reported a much later release."""
         for member in replication.status.members.values():
             node = self.store.view.nodes.get(member.node_id)
-            if node is not None and node.description is not None:
-                check_version(f"manager {node.description.hostname}", node.description)
+            description = node.description if node else None
+            if description and (release := release_of(description)) is not None:
+                require_not_ahead(f"manager {description.hostname}", release)
 
     async def _await_log(self, replication: Log) -> None:
         """Wait until the replicated log is ready, reporting the reason for any long delay."""
@@ -352,7 +351,6 @@ class Manager:
         services = manager_services(
             client,
             replication=replication,
-            raft=opened.receiver,
             dispatcher=dispatcher,
             diagnostics=diagnostics,
             clock=self.clock,
@@ -417,7 +415,7 @@ class Manager:
         local = PeerIdentity(address=self.config.advertise_addr, identity=identity)
         remotely = authorize_by_certificate(self.store, identity.cluster_id, sockets.identify)
         if opened.receiver is not None:
-            group.create_task(opened.receiver.run(sockets.path(Server.RAFT), remotely))
+            group.create_task(opened.receiver.run(sockets.path(Server.RAFT), remotely, self.store))
         reads = DirectReads(api.services, self.store, self._leader, api.forwarder, local)
         group.create_task(sockets.serve_reads(reads.answer))
         for socket, authorize, limits in (

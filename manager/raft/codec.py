@@ -13,6 +13,7 @@ from manager.raft.config import MAX_TEXT_BYTES
 from manager.raft.membership import RaftMembership
 from swarm.api.overswarm.v1 import raft_pb2 as pb
 from swarm.errors import WireError
+from swarm.release import version
 
 _BODIES: dict[str, type[Any]] = {
     "pre_vote": messages.PreVote,
@@ -39,7 +40,8 @@ _FIELD_OF = {kind: field for field, kind in _BODIES.items()}
 def to_wire(message: messages.RaftMessage, *, reply_to: str = "") -> pb.RaftMessage:
     """Convert a Raft message to protobuf.
 
-    ``reply_to`` is this member's address, which is sent in the first message of a stream.
+    ``reply_to`` is this member's address, which is sent in the first message of a stream, together
+    with its release.
     """
     wire = pb.RaftMessage(
         cluster=message.cluster,
@@ -48,6 +50,7 @@ def to_wire(message: messages.RaftMessage, *, reply_to: str = "") -> pb.RaftMess
         term=message.term,
         incarnation=message.incarnation,
         reply_to=reply_to,
+        release=version() if reply_to else "",
     )
     body = getattr(wire, _FIELD_OF[type(message.body)])
     body.SetInParent()

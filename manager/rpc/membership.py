@@ -24,14 +24,12 @@ from manager.raft import (
     ConfChangeRejection,
 )
 from manager.replication import Log, LogMember, NotLeaderError
-from manager.rpc import compat_nodes
 from manager.rpc.access import Caller
 from manager.rpc.health import RAFT
 from manager.rpc.log_access import check_not_moving
 from manager.rpc.requests import StoreClient, retry_quorum_check
 from swarm.api.docker.swarmkit import membership_pb2 as pb
 from swarm.api.docker.swarmkit import types_pb2
-from swarm.contract import VERSION_KEY
 from swarm.errors import (
     InvalidArgumentError,
     NotFoundError,
@@ -94,7 +92,6 @@ class RaftMembership:
         if raft_id is not None:
             await self._update_address(raft_id, node_id, addr, caller.address)
             return self._join_response(raft_id)
-        compat_nodes.check_can_read_log(view, str(caller.metadata.get(VERSION_KEY)))
         async with self._log_changes:
             return await self._add(node_id, addr, caller.address)
 

@@ -12,7 +12,6 @@ from manager.replication import Log
 from manager.rpc.attachments import ResourceAllocator
 from manager.rpc.backups import Backups
 from manager.rpc.ca import CA, ClientCertificates, Keys, NodeCA
-from manager.rpc.compat_nodes import PresenceService
 from manager.rpc.control import Control
 from manager.rpc.diagnostics import Diagnostics
 from manager.rpc.dispatcher import DispatcherService
@@ -61,9 +60,7 @@ from swarm.api.overswarm.v1 import (
     networks_pb2,
     plans_pb2,
     policy_pb2,
-    presence_pb2,
     projects_pb2,
-    raft_pb2,
     reachability_pb2,
     releases_pb2,
     rollouts_pb2,
@@ -77,7 +74,6 @@ def manager_services(
     client: StoreClient,
     *,
     replication: Log,
-    raft: object | None,
     dispatcher: Dispatcher,
     diagnostics: Diagnostics,
     clock: Clock,
@@ -116,7 +112,6 @@ def manager_services(
         ),
         (resource_pb2, "ResourceAllocator", ResourceAllocator(client)),
         (dispatcher_pb2, "Dispatcher", DispatcherService(dispatcher)),
-        (presence_pb2, "Presence", PresenceService()),
         (ca_pb2, "CA", CA(client, root)),
         (ca_pb2, "NodeCA", NodeCA(client)),
         (health_pb2, "Health", DockerHealth(has_leader)),
@@ -148,7 +143,6 @@ def manager_services(
         (events_pb2, "Events", Events(client)),
         (images_pb2, "Images", images),
         (images_pb2, "ImageTransfer", image_transfer),
-        (raft_pb2, "Raft", raft),
     )
     services = [
         RpcService(descriptor=module.DESCRIPTOR.services_by_name[name], handler=handler)

@@ -87,11 +87,11 @@ def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
     message = node.status.message
     engine = node.description.engine if node.description else None
     answer = facts.answers.get(name, NodeFacts())
-    if state is NodeState.DISCONNECTED and message:
-        yield judge_problem("nodes", name, status_problem(message, answer.status_problem))
-    elif state is NodeState.DOWN and is_refusal(message):
+    if is_refusal(message):
         problem = split_status(message, "; ")
         yield failed("nodes", f"{name} is {problem.text}", problem.remedy, "refused")
+    elif state is NodeState.DISCONNECTED and message:
+        yield judge_problem("nodes", name, status_problem(message, answer.status_problem))
     elif state is NodeState.DOWN:
         yield _judge_lost(facts, name, node)
     elif is_unseen(node):

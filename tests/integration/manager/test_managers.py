@@ -501,16 +501,6 @@ async def test_a_demoted_manager_does_not_reach_raft(three: Group, old_certifica
     assert isinstance(await demoted.failure(), RemovedError)
 
 
-@pytest.mark.long
-@only_raft
-async def test_raft_falls_back_to_grpc(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Managers of an earlier release do not know the name of Raft's protocol."""
-    monkeypatch.setattr("manager.process.raft_links.RAFT_PROTOCOL", "unknown")
-    await group.add()
-    await group.leader().network("web")
-    assert "web" in await names(group.followers[0])
-
-
 class TestLock:
     @only_raft
     async def test_switching_on_locks_every_manager_under_new_data_keys(self, three: Group) -> None:

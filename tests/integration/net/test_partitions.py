@@ -57,7 +57,7 @@ async def test_a_raft_stream_ends_when_nothing_is_acknowledged(dial, manager, mo
         accepting = asyncio.create_task(accept(listener, manager))
         async with (
             dial(manager) as dialer,
-            raft_links.open_stream(dialer, asyncio.get_running_loop(), target) as write,
+            raft_links.open_stream(dialer, target) as write,
         ):
             peer = await accepting
             drop_packets(peer.transport.get_extra_info("socket"))

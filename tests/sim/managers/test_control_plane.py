@@ -4,7 +4,6 @@ The seeds here are fixed, because elections are random and their bounds hold onl
 """
 
 import itertools
-import json
 import os
 import subprocess
 import sys
@@ -22,14 +21,14 @@ from support.control_plane import (
     start_faults,
 )
 from support.harness import seeds
-from support.lab.releases import PROJECT, V0_7, V0_8, Release
+from support.lab.releases import PROJECT
 
 from agent.networks.absent_peers import AbsentPeer
 from agent.session.service import Session
 from manager.dispatcher import keepers
 from manager.process.watchdog import Watchdog
 
-_COURSES_OF_0_8 = scenario.COURSES | dict.fromkeys(
+_FIXED_WEIGHTS = scenario.COURSES | dict.fromkeys(
     start_faults.COURSES | service_changes.COURSES | busy_engine.COURSES, 0
 )
 """The weights with which the seeds of earlier faults draw their course."""
@@ -50,12 +49,12 @@ def test_a_returning_daemon_soon_avoids_a_task_that_has_ended_elsewhere():
 
 @pytest.mark.long
 def test_an_interface_is_configured_although_the_kernel_refuses_at_first():
-    scenario.simulate(1539, weights=_COURSES_OF_0_8)
+    scenario.simulate(1539, weights=_FIXED_WEIGHTS)
 
 
 @pytest.mark.long
 def test_an_exit_at_the_very_start_of_a_stall_is_reported_in_time():
-    scenario.simulate(3198, weights=_COURSES_OF_0_8)
+    scenario.simulate(3198, weights=_FIXED_WEIGHTS)
 
 
 @pytest.mark.long
@@ -218,9 +217,9 @@ def test_a_returning_daemon_does_not_announce_a_task_that_has_become_unhealthy(s
     scenario.simulate(seed, service_changes.task_becomes_unhealthy_while_daemon_is_away)
 
 
-def run_script(python, script, *arguments, **variables):
-    prelude = f"import json, re, sys; sys.path.append({str(PROJECT / 'tests')!r})\n"
-    command = [*python, "-c", prelude + script, *arguments]
+def run_script(script, **variables):
+    prelude = f"import sys; sys.path.append({str(PROJECT / 'tests')!r})\n"
+    command = [sys.executable, "-c", prelude + script]
     env = os.environ | variables
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, env=env).stdout
 
@@ -233,50 +232,5 @@ for course in scenario.several_faults, daemon_faults.troubled_daemons:
     world = scenario.simulate(1, course)
     print(world.clock.steps, len(world.checker.committed), *world.rules.tasks, world.gossip.traffic)
 """
-    first, second = (run_script([sys.executable], script, PYTHONHASHSEED=each) for each in "12")
+    first, second = (run_script(script, PYTHONHASHSEED=each) for each in "12")
     assert first == second
-
-
-_FIND_SEEDS = """
-__import__(f"support.control_plane.{sys.argv[1]}")
-from support.control_plane import scenario
-
-def first_failure(name, rule, first):
-    (course,) = (course for course in scenario.COURSES if course.__name__ == name)
-    for seed in range(first, first + 30):
-        try:
-            scenario.simulate(seed, course)
-        except AssertionError as error:
-            if re.search(rule, str(error)):
-                return seed
-
-print(json.dumps([first_failure(*fault) for fault in json.loads(sys.argv[2])]))
-"""
-
-_FAULTS_OF_0_7 = [
-    (daemon_faults.task_ends_while_daemon_is_away, f"{rules.UNREACHABLE}.* has backends", 0),
-    (daemon_faults.task_is_replaced_while_daemon_is_away, f"{rules.RETURNS}.* to the backends", 0),
-    (daemon_faults.task_exits_while_kernel_hangs, rules.HIDDEN_EXIT, 0),
-]
-"""A course, the rule that it breaks, and the first seed to try."""
-_FAULTS_OF_0_8 = [
-    (service_changes.scaling_down_without_daemon, rules.DEAD_BACKEND, 0),
-    (start_faults.start_hangs, rules.HIDDEN_EXIT, 12),  # reading the firewall
-]
-
-
-@pytest.mark.release
-@pytest.mark.parametrize(
-    ("commit", "compat", "faults"),
-    [
-        pytest.param(V0_7, "compat_0_7", _FAULTS_OF_0_7, id="0.7"),
-        pytest.param(V0_8, "compat_0_8", _FAULTS_OF_0_8, id="0.8"),
-    ],
-)
-def test_it_finds_the_faults_of_an_earlier_release(tmp_path, commit, compat, faults):
-    release = Release.extract(commit, tmp_path / "source")
-    wanted = json.dumps([(course.__name__, rule, first) for course, rule, first in faults])
-    found = json.loads(run_script(release.python, _FIND_SEEDS, compat, wanted))
-    for (course, _, _), seed in zip(faults, found, strict=True):
-        assert seed is not None, f"no seed of {course.__name__} breaks its rule"
-        scenario.simulate(seed, course)

@@ -1,6 +1,6 @@
 """The joint simulation: managers, daemons and gossip together, on one virtual clock.
 
-See ``docs/internals/testing.md``. The ``compat`` modules let it run earlier releases.
+See ``docs/internals/testing.md``.
 
 - ``hosts``: machines, their processes, and TCP between them. ``rpc``: gRPC on those connections.
 - ``managers``, ``agents``: the product's processes on a host. ``daemon_parts`` gives the daemon

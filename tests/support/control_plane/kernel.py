@@ -120,7 +120,7 @@ class Kernel:
         if any(map(_is_gone, wanted.endpoints)):
             self.world.after(0.5, self.namespace_removed)
         gone = self.forget_gone(besides=linked)
-        if not defer:  # an earlier release, whose report has no pending networks
+        if not defer:
             return ReconcileReport(gone=gone)
         pending = tuple(each for each in self.routers if each in tables)
         return ReconcileReport(gone=gone, pending=pending)

@@ -4,12 +4,15 @@ import asyncio
 from contextlib import aclosing
 from dataclasses import replace
 
+import pytest
+
 from agent.keeper.orders import Briefing, StopOrders, StoppableTask
 from manager.clock import Clock
 from manager.dispatcher.dispatcher import Dispatcher
 from support.managers.scheduling.queries import deploy, running
-from swarm.contract import RESTART_NOTICE
-from swarm.model import KeeperContact, NodeAvailability, NodeState, TaskState
+from swarm.contract import AGENT_VERSION_LABEL, RESTART_NOTICE
+from swarm.errors import PreconditionError
+from swarm.model import EngineDescription, KeeperContact, NodeAvailability, NodeState, TaskState
 from swarm.settings.stop_grace import stop_grace_of
 from swarm.util.durations import SECOND
 
@@ -103,6 +106,23 @@ class DispatchedSwarm:
     def impair(self, node_id):
         self._sessions[node_id].cancel()
         self.connect(node_id, "its networks cannot start")
+
+    def refuse(self, node_id):
+        """Let a node ask for a session as one of an outdated release, and return the refusal."""
+        self._sessions[node_id].cancel()
+        self.world.agents.cut_off.add(node_id)
+        node = self.world.store.view.nodes.require(node_id)
+        engine = EngineDescription(labels={AGENT_VERSION_LABEL: "0.1.0"})
+        description = replace(node.description, engine=engine)
+
+        async def ask():
+            with pytest.raises(PreconditionError) as refusal:
+                await anext(self._dispatcher.session(node_id, "", description, node.status.addr))
+            return str(refusal.value)
+
+        asking = self.world.loop.spawn(ask())
+        self.world.run(1)
+        return asking.result()
 
     def live_tasks(self):
         return self._dispatcher._keepers.live_tasks

@@ -32,6 +32,7 @@ from swarm import model
 from swarm.contract import AGENT_VERSION_LABEL, RESTART_NOTICE, UPDATABLE_LABEL
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
 from swarm.model import NodeState
+from swarm.release import version
 from swarm.settings.policy import STACK_LABEL
 from swarm.util.durations import SECOND
 
@@ -400,7 +401,7 @@ def _with_lost_engine(node):
         return node  # Neither Docker nor release 0.1 reports that.
     from swarm.features import FEATURES_LABEL, SUPPORTED  # Earlier releases lack this module.
 
-    labels = {AGENT_VERSION_LABEL: "0.12.0", FEATURES_LABEL: SUPPORTED}
+    labels = {AGENT_VERSION_LABEL: version(), FEATURES_LABEL: SUPPORTED}
     labels |= {"overswarm.engine-problem": "no answer", ENGINE_LOST: "true"}
     engine = model.EngineDescription(labels=labels)
     return replace(node, description=replace(node.description, engine=engine))
