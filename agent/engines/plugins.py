@@ -205,7 +205,7 @@ class Plugins:
             if not version:
                 continue
             await self._wait_until_applied(version)
-            # The leader stops waiting by itself, and releases before 0.5 do not have this call.
+            # The leader stops waiting by itself.
             with contextlib.suppress(grpc.aio.AioRpcError):
                 await stub.ConfirmNetworks(ConfirmNetworksRequest(version=version))
 

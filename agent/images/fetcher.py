@@ -139,7 +139,7 @@ class ImageFetcher:
         addresses = self._managers()
         random.shuffle(addresses)
         for address in addresses:
-            with contextlib.suppress(SwarmError):  # the manager is down, or has an older release
+            with contextlib.suppress(SwarmError):  # the manager is down
                 async with connect(self._dialer, address) as stub:
                     obsolete = await stub.FindObsolete(ImageTags(tags=tags), timeout=CALL_SECONDS)
                 return set(tags) & set(obsolete.tags)

@@ -94,7 +94,7 @@ class Addresses:
     detected: bool = True
     """Whether the advertise address was detected automatically.
 
-    Compatibility with 0.1: that release did not store this field.
+    Stored data: before 0.2, this field was not saved.
     """
 
     @property

@@ -29,7 +29,7 @@ async def choose_first_addresses(
     """Return the addresses of a swarm's first manager, and warnings.
 
     ``engine`` is the daemon's option ``--engine``. An unusable setting is no error if an address
-    can be chosen without it, because earlier releases did not read it.
+    can be chosen without it.
     """
     default = "" if options.advertise_addr else await on_disk(read_setting, engine)
     if not default:

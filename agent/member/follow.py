@@ -115,7 +115,7 @@ def follow(old: Addresses, host: HostView) -> Addresses:
     """
     detected = old.detected and not (old.listen_host or old.advertise_nat)
     interface = old.advertise_interface
-    if detected and not interface:  # Compatibility with 0.1: it did not save the interface
+    if detected and not interface:  # Stored data: before 0.2, the interface was not saved.
         interface = interface_of(ipaddress.ip_address(old.advertise), host.addresses)
     advertise = _on_interface(old.advertise, interface, host)
     if detected and not host.has(advertise):

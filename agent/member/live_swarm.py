@@ -35,7 +35,7 @@ MAX_AT_ONCE: Final = 200
 """Maximum number of questions and connections at one time."""
 
 QUESTION: Final = PREFIX + b"?"
-"""Precedes the cluster's ID and a nonce. To earlier releases, it is a malformed restore notice."""
+"""Precedes the cluster's ID and a nonce."""
 _ANSWER: Final = struct.Struct("!16sd")
 """The nonce, and the seconds since a manager was heard; infinite without a session."""
 _NONCE: Final = 16

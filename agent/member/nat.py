@@ -133,7 +133,7 @@ class NatCheck:
     async def _check(self) -> None:
         """Request a NAT probe from each manager in turn, until one responds.
 
-        Managers of Docker and of Overswarm 0.1 do not support the request.
+        Docker's managers do not support the request.
         """
         managers = self._managers()
         if not managers:  # this node is the only one

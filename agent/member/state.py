@@ -3,8 +3,7 @@
 In the state directory:
 
 - ``node.json``: identity and addresses. It exists only while the node is in a cluster.
-- ``origin.json``: how the addresses were chosen. Compatibility with 0.1: this is a separate file so
-  that that release can still read ``node.json``.
+- ``origin.json``: how the addresses were chosen.
 - ``state.json``: the known managers, in dockerd's format.
 - ``certificates/``: see ``swarm.identity.keystore``.
 - ``manager.json``: the configuration of the manager process, on manager nodes.
@@ -42,7 +41,6 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 import structlog
 
-from agent.member import compat_run_dir
 from agent.member.address import Addresses, split_host_port
 from agent.networks.files import NetworkFiles
 from agent.networks.lans import lan_files
@@ -388,7 +386,6 @@ class RunDirectory:
 
         Raises HostError.
         """
-        compat_run_dir.protect_entries(self.path)
         with contextlib.suppress(OSError):  # reported below
             public_directory(self.path.parent)
         private_directory(self.path, mode=0o711)

@@ -90,16 +90,16 @@ class Allocations:
                 except (UnavailableError, StaleError) as error:
                     lost = error
                 return await self._repeat(target, container_id, addresses)
-        except PreconditionError as error:
-            # Compatibility with 0.5 and earlier: their managers refuse a node that is not active.
-            self._blame_availability(error)
-            raise
         except TimeoutError as error:
             if reason := self._session.last_error:
                 raise UnavailableError(explain_no_session(reason)) from error
             if lost is not None:
                 raise UnavailableError(str(lost)) from error
-            self._blame_availability(error)
+            if self.availability is not NodeAvailability.ACTIVE:  # as with Docker's managers
+                raise UnavailableError(
+                    f"this node's availability is {self.availability.name.lower()}, and its "
+                    "managers assign it no addresses: make it active"
+                ) from error
             raise DeadlineError(
                 f"attaching to network {target} failed: the manager did not assign an address "
                 f"within {ATTACH_TIMEOUT:.0f} s"
@@ -117,14 +117,6 @@ class Allocations:
             if assigned.network.id == network_id
             for address in assigned.addresses
         )
-
-    def _blame_availability(self, error: Exception) -> None:
-        """Raise UnavailableError unless the node is active, so that the container is retried."""
-        if self.availability is not NodeAvailability.ACTIVE:
-            raise UnavailableError(
-                f"this node's availability is {self.availability.name.lower()}, and its managers "
-                "assign it no addresses: make it active"
-            ) from error
 
     async def _request(self, target: str, container_id: str, addresses: tuple[str, ...]) -> Task:
         task_id = await self._session.attach_network(target, container_id, addresses)

@@ -87,7 +87,6 @@ class ServiceConfig:
         prefer_local: prefer backends on the client's own node.
         ipv4_ports: the targets on which the command listens only on IPv4, as ``PORT/PROTOCOL``.
             Its IPv6 address is not a backend for their published ports.
-        ipv4_only: that holds for all ports. Compatibility with 0.5 and earlier: they saved this.
         slot: the number of the task's slot; 0 if it has none.
         early: the task's names are announced while it is starting: it is healthy, or its service
             asks for that.
@@ -109,7 +108,6 @@ class ServiceConfig:
     sticky: bool = False
     prefer_local: bool = False
     ipv4_ports: tuple[str, ...] = ()
-    ipv4_only: bool = False
     slot: int = 0
     early: bool = False
     fallback: bool = False
@@ -122,8 +120,6 @@ class ServiceConfig:
     @property
     def ipv6_ports(self) -> tuple[str, ...]:
         """The ``ports`` for which the task's IPv6 address is a backend."""
-        if self.ipv4_only:
-            return ()
         excluded = set(self.ipv4_ports)
         return tuple(port for port in self.ports if port.rpartition(":")[2] not in excluded)
 
@@ -280,12 +276,8 @@ class Attachment:
 
     @property
     def bypasses_engine(self) -> bool:
-        """Whether the container's engine does not know this endpoint.
-
-        Compatibility with 0.11 and earlier: they saved only the interface's name.
-        """
-        is_marked = self.service is not None and self.service.bypasses_engine
-        return is_marked or self.interface == INGRESS_INTERFACE
+        """Whether the container's engine does not know this endpoint."""
+        return self.service is not None and self.service.bypasses_engine
 
     @property
     def sandbox(self) -> str:

@@ -53,7 +53,7 @@ class TaskBackends:
         If no other task accepts IPv6 on such a port, the agents relay its IPv6 clients.
         """
         texts = tuple(f"{number}/{protocol}" for protocol, number in sorted(ports))
-        self._change_service(container_id, ipv4_ports=texts, ipv4_only=False)
+        self._change_service(container_id, ipv4_ports=texts)
 
     def set_portless(self, container_id: str, digest: str) -> None:
         """Announce that a task with this spec listens on no port. An empty digest retracts that."""

@@ -78,7 +78,7 @@ class NetworkFiles:
     def save_attachment(self, attachment: Attachment) -> None:
         path = self._attachments / f"{attachment.endpoint_id}.json"
         record = {key.name: getattr(attachment, key.name) for key in dataclasses.fields(attachment)}
-        owner = record.pop("owner")  # saved as the two flags that every release reads
+        owner = record.pop("owner")  # saved as two flags
         record |= {"foreign": owner.is_foreign, "engine": owner is NetnsOwner.DOCKER}
         write_json(path, record, indent=None)  # With an indent, json skips its fast C encoder.
 
@@ -225,7 +225,7 @@ class GossipCache:
 
 
 def _silence_line(table: str, key: str, *, restarting: bool) -> str:
-    """Encode an entry's silence as a line with three fields, which releases before 0.8 skip."""
+    """Encode an entry's silence as a line with three fields."""
     return json.dumps([table, key, restarting]) + "\n"
 
 

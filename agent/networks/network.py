@@ -384,7 +384,7 @@ def overlay_network(network: Network, underlay_version: int = 4) -> OverlayNetwo
     except ValueError as error:
         raise InvalidArgumentError(f"network {name} is malformed: {error}") from error
     options = parse_options(state.options)
-    bridging.check_spec(network.spec)  # Docker's managers and those of 0.5 accept any combination
+    bridging.check_spec(network.spec)  # Docker's managers accept any combination
     return OverlayNetwork(
         id=network.id,
         name=name,

@@ -143,7 +143,7 @@ class Directory:
 def lenient(parse: Callable[[str], tuple[_R, ...]], text: str) -> tuple[_R, ...]:
     """Parse rules, treating invalid text as an empty list, which allows nothing.
 
-    A manager of an earlier release may have stored the rules without validating them.
+    Stored data: a manager may have stored the rules without validating them.
     """
     try:
         return parse(text) if text else ()

@@ -257,7 +257,7 @@ class Policies:
         if is_unprotected or is_unrestricted:
             raise UnavailableError(
                 f"no manager has sent the policy of network {network.spec.annotations.name}:"
-                " check this node's connection to the managers, and that they run this release"
+                " check this node's connection to the managers, and that they run Overswarm"
             )
 
     async def apply(self, place: RouterOrHost) -> None:

@@ -25,7 +25,6 @@ Start with ``runtime``. It builds on these modules:
 - ``session``, ``logs``: carry input and output.
 - ``messages``: converts SwarmKit's mounts and limits.
 - ``user``, ``naming``: resolve users and generate container names.
-- ``compat_shims``: adopts containers that the first release started.
 
 ``watcher`` says whether a container still runs, including those of Docker and Podman.
 

@@ -133,7 +133,7 @@ class Bundle:
             private_directory(self._storage / "rootfs" / name, mode=mode)
         for name in NAME_FILES:
             replace_file(self._storage / name, b"", mode=0o644)
-        for name in ("rootfs", *NAME_FILES):  # keep the paths that earlier releases use
+        for name in ("rootfs", *NAME_FILES):
             (self.path / name).symlink_to(Path(self._storage.name, name))
         search = f"search {' '.join(spec.dns_search)}\n" if spec.dns_search else ""
         resolver = f"nameserver {ADDRESS}\n{search}options ndots:0\n"

@@ -24,7 +24,6 @@ from agent.runtime.bundle import (
     environment,
     process_config,
 )
-from agent.runtime.compat_shims import ShimContainers, refuse_if_adopted
 from agent.runtime.logs import LogLine, LogReader
 from agent.runtime.session import AttachSession, CommandSession, execute
 from agent.runtime.spec import CommandError, Container, ContainerSpec, State, validate
@@ -105,7 +104,6 @@ class Runtime:
         self._home = run_dir / "containers"
         self._namespaces = NetnsDirectory(run_dir / "container-netns")
         self._oci = oci.OciRuntime(run_dir / "crun")
-        self._shims = ShimContainers(run_dir, self._home, self._namespaces)
         self._containers: dict[str, _Container] = {}
         self._reserved: set[str] = set()
         self._group: asyncio.TaskGroup | None = None
@@ -115,7 +113,6 @@ class Runtime:
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
-                group.create_task(self._shims.run())
                 for container in tuple(self._containers.values()):
                     self._start_watching(container)
                 await asyncio.get_running_loop().create_future()
@@ -125,7 +122,6 @@ class Runtime:
     async def recover(self) -> tuple[Container, ...]:
         """Load the containers that an earlier agent left, and return their current states."""
         self._home.mkdir(mode=0o700, parents=True, exist_ok=True)
-        await asyncio.to_thread(self._shims.adopt)
         for path in sorted(self._home.iterdir()):
             if path.name in self._containers:
                 continue
@@ -356,7 +352,6 @@ class Runtime:
             UnavailableError: its monitor cannot be reached.
         """
         container = self._find(reference)
-        refuse_if_adopted(container.path)
         identity = container.current.spec.id
         session = AttachSession(
             container.path,
@@ -405,7 +400,6 @@ class Runtime:
         current = self.get(reference)
         if current.state is not State.RUNNING:
             raise PreconditionError(f"container {current.spec.name} is not running")
-        refuse_if_adopted(container.path)
         terminal = {"TERM": "xterm"} if tty else {}
         variables = environment(current.spec) | terminal | dict(env or {})
         directory = cwd or current.spec.cwd

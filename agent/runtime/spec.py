@@ -174,9 +174,7 @@ def validate(spec: ContainerSpec) -> None:
 
 def encode_spec(spec: ContainerSpec) -> str:
     """Return a spec as JSON."""
-    # Compatibility with 0.2: it requires these keys.
-    constant = {"dns_options": ["ndots:0"], "extra_hosts": []}
-    return json.dumps(asdict(spec) | constant | {"hostname": spec.effective_hostname})
+    return json.dumps(asdict(spec) | {"hostname": spec.effective_hostname})
 
 
 def decode_spec(text: str) -> ContainerSpec:

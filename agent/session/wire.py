@@ -132,7 +132,7 @@ def networks_untrusted(message: networks_pb2.WatchNetworksResponse) -> tuple[Net
 
 
 class SwarmSubnets(NamedTuple):
-    """The subnets of all overlay networks, and the address pools. Managers before 0.8 send none."""
+    """The subnets of all overlay networks, and the address pools."""
 
     used: tuple[IPNetwork, ...] = ()
     pools: tuple[IPNetwork, ...] = ()

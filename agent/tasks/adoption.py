@@ -78,7 +78,7 @@ class AdoptedContainer(ImageContainer):
         if not self._id:
             with contextlib.suppress(UnavailableError):  # The inspection repeats the search.
                 await self._find()
-        is_plain = self._id and not (engine.version.podman or self._pause_id or self._is_outdated)
+        is_plain = self._id and not (engine.version.podman or self._is_outdated)
         if not is_plain or self._host.networks.running is None:
             return await super().observe(patient=patient)
         self._restarts.assume_signal()
@@ -93,7 +93,7 @@ class AdoptedContainer(ImageContainer):
 
     async def resume(self) -> None:
         is_running = self.observed is not None and self.observed.state is State.RUNNING
-        is_docker = not self._pause_id and not isinstance(self._wiring, PodmanWiring)
+        is_docker = not isinstance(self._wiring, PodmanWiring)
         if is_running and is_docker and not self._wiring.is_connected:
             # Also before a replacement: Docker never frees the host ports of a container
             # that stops without a network.

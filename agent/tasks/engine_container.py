@@ -24,9 +24,10 @@ from swarm.errors import UnavailableError
 from swarm.model import PortConfig, PortProtocol, PublishMode, Task
 
 PAUSE_LABEL: Final = "overswarm.network"
-"""Label of the pause container that holds a task's network namespace.
+"""Label of the pause container that held a task's network namespace.
 
-Compatibility with 0.1: only that release created pause containers.
+Stored data: before 0.2, tasks had such a container. It outlasts a reboot, stopped, and is removed
+with its task.
 """
 
 NOT_FOUND: Final = 404

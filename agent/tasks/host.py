@@ -65,6 +65,4 @@ class ImageHost:
 
 def _is_ordinary(container: Mapping[str, Any]) -> bool:
     """Return whether a listed container runs, and no migration has marked it for replacement."""
-    if (container.get("HostConfig") or {}).get("NetworkMode", "").startswith("container:"):
-        return False  # Compatibility with 0.1: a second container holds the network namespace.
     return container["State"] == "running" and not container["Names"][0].endswith(REPLACE_SUFFIX)

@@ -351,7 +351,7 @@ class ImageContainer(EngineContainer):
         is_known_run = (
             status.container and self.observed and status.container.pid == self.observed.pid
         )
-        if not self._pause_id and not (status.state is TaskState.RUNNING and is_known_run):
+        if not (status.state is TaskState.RUNNING and is_known_run):
             async with self._wiring.starting(self._id, self._spec):
                 pass
 
@@ -379,7 +379,7 @@ class ImageContainer(EngineContainer):
         return self._silence.follow(is_monitored, holdups_only=holdups_only)
 
     def _expect_restarts(self) -> None:
-        if not self._restarts.has_begun and not self._pause_id:
+        if not self._restarts.has_begun:
             needs = []
             if self._host.networks.running:
                 needs = [self._preparing_networks(), self._wiring.expecting(self._id, self._spec)]
@@ -428,7 +428,7 @@ class ImageContainer(EngineContainer):
             vars(self).pop("_start_checks", None)  # The checks must pass again.
             if self._startup is not None:
                 self._startup.reset()
-            if not self._pause_id and self._host.networks.running:
+            if self._host.networks.running:
                 await self._wiring.complete(self._id)
             raise ContainerRestartedError
         return observed
@@ -445,12 +445,6 @@ class ImageContainer(EngineContainer):
 
     async def disconnect(self) -> None:
         self._restarts.end()
-        if not self._pause_id:
-            return
-        # Podman cannot remove the pause container before the task's container, so only kill it.
-        path = f"/containers/{self._pause_id}/kill"
-        with contextlib.suppress(EngineError):  # it has ended already
-            await self._engine.call("POST", path)
 
     async def logs(self, options: LogOptions) -> AsyncIterator[Sequence[LogLine]]:
         """Yield the container's log lines, following across restarts of engine or container."""
@@ -539,7 +533,7 @@ class ImageContainer(EngineContainer):
         with contextlib.suppress(SwarmError):  # The search for strays also finds it.
             await remove_image(await self._engine.require(), self._task.id)
         await asyncio.to_thread(self._secrets.remove)
-        # Compatibility with 0.1: it kept each task's name resolution files here.
+        # Stored data: before 0.2, each task's name resolution files were here.
         name_files = self._host.settings.state_dir / "tasks" / self._key
         await on_disk(shutil.rmtree, name_files, ignore_errors=True)
         await self._wiring.remove()

@@ -125,7 +125,7 @@ class Reporter:
     def _full_message(self) -> str:
         if self.state is not TaskState.FAILED:
             return ENGINE_WARNING.join((self._message, *self.warnings))
-        # Compatibility with 0.9 and earlier: this exact message tells them that the task has run.
+        # As on Docker's nodes, this exact message says that the task has run.
         return MESSAGES[TaskState.RUNNING] if self._has_run else self._message
 
     def _port_status(self, observed: Observed | None) -> PortStatus | None:

@@ -2,9 +2,6 @@
 
 The files are kept in memory below the run directory, and exist only while their task has a
 container.
-
-Compatibility with 0.3 and earlier: tasks of those releases keep their files in ``/dev/shm``, where
-their containers' mounts refer to them.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ from swarm.docker.template import TemplateError
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError, UnimplementedError
 from swarm.linux import libc
 from swarm.linux.mounts import is_on_tmpfs
-from swarm.util.files import legacy_memory_dir, memory_dir, private_directory
+from swarm.util.files import memory_dir, private_directory
 
 if TYPE_CHECKING:  # It loads the HTTP library, which a node without an engine does not need.
     from agent.tasks.file_owners import Reader
@@ -49,7 +46,6 @@ class TaskFiles:
 
     def __init__(self, run_dir: Path, key: str, read: Callable[[str, str], bytes | None]) -> None:
         self._directory = memory_dir(run_dir) / key
-        self._run_dir = run_dir
         self._read = read
 
     def write(
@@ -106,7 +102,7 @@ class TaskFiles:
             raise HostError(f"cannot give a secret to its user: {error.strerror}") from error
 
     def remove(self) -> None:
-        _remove(self._run_dir, lambda key: key == self._directory.name)
+        shutil.rmtree(self._directory, ignore_errors=True)
 
     def _create_directory(self, engine_root: Path) -> None:
         parent = self._directory.parent
@@ -138,20 +134,9 @@ def remove_others(run_dir: Path, keys: Collection[str]) -> None:
 
     Otherwise, the files would be left behind when a user removes a task's container.
     """
-    _remove(run_dir, lambda key: key not in keys)
-
-
-def _remove(run_dir: Path, is_unused: Callable[[str], bool]) -> None:
-    for parent in (memory_dir(run_dir), legacy_memory_dir(run_dir)):
-        try:
-            status = parent.lstat()
-        except FileNotFoundError:
-            continue
-        # Another user's directory or link in /dev/shm could lead anywhere.
-        if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid():
-            for directory in parent.iterdir():
-                if is_unused(directory.name):
-                    shutil.rmtree(directory, ignore_errors=True)
+    for directory in memory_dir(run_dir).glob("*"):
+        if directory.name not in keys:
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 def _tree(root: Path) -> Iterator[Path]:

@@ -211,7 +211,7 @@ class ServiceTask:
 def _are_volumes_news(task: Task, volumes: TaskVolumes | None) -> bool:
     """Return whether the managers know a task's volumes only from a spec that misleads them.
 
-    That happens if Docker or an earlier release has started the task.
+    That happens if the task was started by an agent that reports no volumes, such as Docker's.
     """
     if volumes is None or task.status.volumes is not None:
         return False

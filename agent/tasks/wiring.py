@@ -260,6 +260,6 @@ class Wiring:
 
     async def remove(self) -> None:
         """Remove the task's namespace, and any engine networks that no other task needs."""
-        # Compatibility with 0.1: it also created a namespace for tasks that run in Docker.
+        # Only Podman's tasks have one, but an engine that has never answered counts as Docker.
         await asyncio.to_thread(self._namespaces.remove, self._key)
         await self.refresh()

@@ -21,7 +21,6 @@ from swarm.linux.capabilities import missing_privileges
 from swarm.linux.ipv6 import ip_versions
 from swarm.linux.netns import in_netns, open_netns
 from swarm.linux.nftables import Nftables
-from swarm.util.files import legacy_memory_dir
 from swarm.util.ip import IPNetwork
 from swarmctl.lab import links
 from swarmctl.lab.state import BRIDGE, GATEWAY, PRIVATE_SUBNET, SUBNET, SUBNET6, Host, LabState, Nat
@@ -109,7 +108,6 @@ def remove_host(lab: LabState, name: str) -> None:
     unmount_below(lab.run_root / name)
     unmount_below(lab.state_root / name)
     _remove_namespace(lab.uts(name))
-    shutil.rmtree(legacy_memory_dir(lab.run_dir(name)), ignore_errors=True)
     shutil.rmtree(lab.run_root / name, ignore_errors=True)
     shutil.rmtree(lab.state_root / name, ignore_errors=True)
 

@@ -16,7 +16,7 @@ from swarm.linux import in_flight
 pytestmark = pytest.mark.netns
 
 LIMIT = 4096
-"""The other program's limit on open files. Tests of earlier releases park far fewer sockets."""
+"""The other program's limit on open files. Other tests park far fewer sockets."""
 
 PASS_DESCRIPTOR = f"""
 import resource, socket

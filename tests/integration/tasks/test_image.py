@@ -35,6 +35,7 @@ from agent.tasks.image import ImageContainer
 from agent.tasks.restart import RestartWatch
 from agent.tasks.silence import Progress
 from agent.tasks.silence_watch import SilenceWatch
+from agent.tasks.spec import workload_id
 from agent.tasks.stop_signal import StopSignal
 from agent.tasks.task import ServiceTask
 from agent.tasks.timing import TaskTiming
@@ -63,6 +64,7 @@ class FakeEngine:
         self.failing_inspections = 0
         self.searches = 0
         self.container: dict[str, Any] = {}
+        self.pause_containers: dict[str, dict[str, Any]] = {}
         self.started_at = datetime.now(UTC)
         self.answering = asyncio.Event()
         self.answering.set()
@@ -159,7 +161,7 @@ class FakeEngine:
         if not is_listed:
             return web.json_response([])
         summary = {"State": self.container["State"]["Status"], "Names": ["/web.1"]}
-        return web.json_response([self.container | summary])
+        return web.json_response([self.container | summary, *self.pause_containers.values()])
 
     async def describe(self, _: web.Request) -> web.Response:
         return web.json_response(self.info)
@@ -201,8 +203,9 @@ class FakeEngine:
         self.end(143)
         return web.Response(status=204)
 
-    async def remove(self, _: web.Request) -> web.Response:
-        self.container = {}
+    async def remove(self, request: web.Request) -> web.Response:
+        if not self.pause_containers.pop(request.match_info["id"], None):
+            self.container = {}
         return web.Response(status=204)
 
     def end(self, code: int) -> None:
@@ -296,6 +299,20 @@ async def test_the_next_agent_finds_the_container(engine: FakeEngine, images: Im
     await again.stop(1.0)
     assert again.observed is not None
     assert again.observed.exit_code == 143
+
+
+async def test_a_stored_pause_container_is_removed_with_its_task(engine, images, tmp_path):
+    await started(ImageContainer(images, task()))
+    engine.end(255)
+    labels = engine.container["Labels"] | {"overswarm.network": ""}
+    pause = {"Id": "c2", "Labels": labels, "State": "exited", "Names": ["/web.1.network"]}
+    engine.pause_containers["c2"] = pause
+    (name_files := tmp_path / "tasks" / workload_id("t1")).mkdir(parents=True)
+    container = AdoptedContainer(images, task())
+    assert (await container.observe()).state is State.EXITED
+    await container.remove()
+    assert (engine.container, engine.pause_containers) == ({}, {})
+    assert not name_files.exists()
 
 
 @pytest.mark.parametrize("state", [State.RUNNING, State.EXITED, State.DEAD])

@@ -116,12 +116,7 @@ def test_session_with_its_keys_is_readable_only_by_root(tmp_path: Path) -> None:
 
 def test_other_users_can_pass_through_the_run_directory(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
-    for name in ("manager.pid", "docker.sock"):
-        (tmp_path / name).touch()
-        (tmp_path / name).chmod(0o660)
     RunDirectory(tmp_path).prepare()
-    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()}
-    assert modes == {"manager.pid": 0o600, "docker.sock": 0o660}
     assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o711
 
 

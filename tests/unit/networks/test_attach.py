@@ -28,7 +28,6 @@ from swarm.errors import (
     HostError,
     InvalidArgumentError,
     NotFoundError,
-    PreconditionError,
     SwarmError,
 )
 from swarm.model import (
@@ -204,14 +203,18 @@ async def test_the_manager_reports_an_unknown_network(world: SampleNode) -> None
         assert world.dns.served == {CONTAINER: (network().id,)}
 
 
-async def test_a_drained_node_accepts_containers_if_its_managers_do(world: SampleNode) -> None:
+async def test_a_drained_node_accepts_containers_if_its_managers_do(
+    world: SampleNode, monkeypatch
+) -> None:
     async with world.start() as networks:
         world.service.events.node_changed(
             model.Node(spec=model.NodeSpec(availability=NodeAvailability.DRAIN))
         )
-        world.session.errors.append(PreconditionError("node n1 accepts no attachments"))
-        with pytest.raises(SwarmError, match="availability is drain") as refusal:
-            await networks.connector.attach(request())
+        with monkeypatch.context() as patch:
+            patch.setattr("agent.networks.allocation.ATTACH_TIMEOUT", 0.01)
+            patch.setattr(world.session, "delay", True)  # Docker's managers never assign the task.
+            with pytest.raises(SwarmError, match="availability is drain") as refusal:
+                await networks.connector.attach(request())
         assert refusal.value.retryable  # so the container is started again
         assert (await networks.connector.attach(request())).addresses
 

@@ -54,9 +54,7 @@ def test_the_mac_follows_from_the_address() -> None:
     assert mac_of("fd00::1/64").startswith("02:42:")
 
 
-@pytest.mark.parametrize(
-    ("limit", "in_ipv6"), [({}, 2), ({"ipv4_ports": ("53/udp",)}, 1), ({"ipv4_only": True}, 0)]
-)
+@pytest.mark.parametrize(("limit", "in_ipv6"), [({}, 2), ({"ipv4_ports": ("53/udp",)}, 1)])
 def test_the_ipv6_address_of_an_ipv4_server_is_no_backend_of_the_mesh(limit, in_ipv6) -> None:
     service = ServiceConfig(stage=Stage.SERVING, ports=("53:53/udp", "853:853/udp"), **limit)
     endpoint = attachment(service=service)

@@ -42,10 +42,6 @@ def test_a_key_of_a_later_release_is_ignored() -> None:
     assert decode_spec(encode_spec(SPEC)[:-1] + ', "x": 1}') == SPEC
 
 
-def test_the_keys_that_the_last_release_requires_are_written() -> None:
-    assert {"dns_options", "extra_hosts"} <= json.loads(encode_spec(SPEC)).keys()
-
-
 def test_host_name_is_the_short_id_by_default() -> None:
     spec = replace(SPEC, hostname="")
     assert spec.effective_hostname == "0123456789ab"

@@ -537,7 +537,7 @@ async def test_a_restarted_agent_checks_whether_a_task_is_portless(world, monkey
     if listens:
         polls.versions = {4}
     else:
-        world.networks.backends.set_portless(ID, "")  # as release 0.6 leaves it
+        world.networks.backends.set_portless(ID, "")  # The agent has ended before its check.
     async with world.start():
         await until(lambda: bool(portless(world)) is not listens)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import stat
 from collections.abc import Iterator
 from pathlib import Path
@@ -31,7 +30,7 @@ from swarm.docker.file_targets import FOR_USER
 from swarm.errors import HostError, InvalidArgumentError, PreconditionError
 from swarm.linux import libc
 from swarm.linux.mounts import is_on_tmpfs
-from swarm.util.files import legacy_memory_dir, memory_dir
+from swarm.util.files import memory_dir
 from swarmctl.lab.hosts import unmount_below
 
 DATA = {("secret", "s"): b"pass", ("config", "c"): b"page"}
@@ -117,29 +116,6 @@ def test_an_engine_that_cannot_see_the_files_is_reported(run_dir: Path) -> None:
     files = TaskFiles(run_dir, "t1", lambda *key: DATA.get(key))
     with pytest.raises(HostError, match="engine cannot see the secrets"):
         files.write(container(), IdMap(), IdMap(), engine_root=run_dir)
-
-
-def test_files_of_an_earlier_release_stay_until_their_task_ends(run_dir: Path) -> None:
-    legacy = legacy_memory_dir(run_dir)
-    try:
-        for key in ("known", "unknown"):
-            (legacy / key).mkdir(parents=True)
-        remove_others(run_dir, {"known"})
-        assert [path.name for path in legacy.iterdir()] == ["known"]
-        TaskFiles(run_dir, "known", lambda *_: None).remove()
-        assert not [*legacy.iterdir()]
-    finally:
-        shutil.rmtree(legacy)
-
-
-def test_a_link_in_shared_memory_is_not_followed(run_dir: Path) -> None:
-    (run_dir / "precious").mkdir()
-    legacy_memory_dir(run_dir).symlink_to(run_dir)
-    try:
-        remove_others(run_dir, ())
-    finally:
-        legacy_memory_dir(run_dir).unlink()
-    assert (run_dir / "precious").exists()
 
 
 @pytest.mark.parametrize("owner", ["www", str(2**32 - 1), pytest.param("9" * 5000, id="long")])
