@@ -224,7 +224,7 @@ class StateDirectory:
         """
         try:
             content = read_json(self.path / ORIGIN_FILE)
-            if content is None:
+            if content is None:  # Stored data: before 0.2, there was no such file.
                 return {}
             return {key: content[key] for key in _ORIGIN}
         except (HostError, KeyError, TypeError) as error:

@@ -100,7 +100,7 @@ class Reporter:
             container = replace(container, pid=0)
         now = time.time_ns()
         healthy_for = self._healthy_for()
-        # Compatibility with 0.9: its managers know the run time only from this field.
+        # A run time tells the managers that the program has finished without ever listening.
         is_timed = state is TaskState.COMPLETE and self._backend.may_be_portless
         status = TaskStatus(
             timestamp=now,

@@ -119,7 +119,7 @@ def test_detected_address_moves_to_another_interface_and_back(way):
     assert follow(moved, host("wlan0=10.2.0.1", "eth0=10.0.0.1")) == old
 
 
-def test_addresses_of_the_first_release_follow():
+def test_addresses_stored_without_their_interface_follow():
     old = Addresses(
         listen="0.0.0.0:2377", advertise="10.0.0.1", advertise_port=2377, data_path="10.0.0.1"
     )

@@ -48,8 +48,7 @@ async def test_loopback_address_is_not_saved_in_place_of_a_lost_one(tmp_path: Pa
     assert "suspended" not in (tmp_path / "node.json").read_text()
 
 
-async def test_membership_stays_readable_for_the_previous_release(tmp_path: Path) -> None:
-    """It rejects unknown keys, and users go back to it if an upgrade fails."""
+async def test_a_damaged_origin_file_pins_the_addresses(tmp_path: Path) -> None:
     state = StateDirectory(tmp_path)
     info = replace(STATE, addresses=replace(STATE.addresses, advertise_interface="eth0"))
     await state.save(info)

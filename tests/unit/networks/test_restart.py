@@ -172,7 +172,7 @@ async def test_a_damaged_file_is_deleted_and_its_attachment_released(
         (NetnsOwner.DOCKER, True, True),
     ],
 )
-async def test_the_owner_is_saved_as_in_earlier_releases(world, owner, foreign, engine):
+async def test_the_owner_is_saved_as_two_flags(world, owner, foreign, engine):
     async with world.start() as networks:
         attachment = await networks.connector.attach(request(owner=owner))
     (path,) = (world.path / "attachments").iterdir()
