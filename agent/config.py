@@ -6,7 +6,6 @@ import argparse
 import contextlib
 import dataclasses
 import difflib
-import json
 import os
 import re
 import socket
@@ -24,8 +23,9 @@ from swarm.errors import InvalidArgumentError
 from swarm.net.sockets import split_target
 from swarm.process.log import LEVELS
 from swarm.settings.devices import is_path
-from swarm.settings.label_values import parse_duration
 from swarm.timing import MAX_STOP_LEASE, STOP_LEASE
+from swarm.util.durations import SECOND, parse_duration
+from swarm.util.text import decode
 
 MAX_FILE_SIZE: Final = 1 << 20
 
@@ -129,7 +129,7 @@ def _pool6(text: str) -> IPv6Network:
 
 def _lease(text: str) -> float:
     with contextlib.suppress(InvalidArgumentError):
-        seconds = parse_duration("stop-lease", text) / 1e9
+        seconds = parse_duration(text) / SECOND
         if STOP_LEASE <= seconds <= MAX_STOP_LEASE:
             return seconds
     raise InvalidArgumentError(
@@ -223,12 +223,7 @@ def _read_text(path: Path) -> str:
         raise InvalidArgumentError(f"cannot read {path}: {error.strerror}") from error
     if len(data) > MAX_FILE_SIZE:
         raise InvalidArgumentError(f"{path} is larger than {MAX_FILE_SIZE >> 20} MiB")
-    try:
-        text = data.decode(json.detect_encoding(data))  # UTF-8, -16 or -32, with or without a BOM
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise InvalidArgumentError(f"{path}, line {line}: save the file as UTF-8") from error
-    text = re.sub(r"\r\n?", "\n", text)
+    text = re.sub(r"\r\n?", "\n", decode(data, str(path)))
     # Text copied from a web page may contain no-break spaces. Replace them, except in strings.
     return re.sub(r"""("(?:\\.|[^"\\\n])*"|'[^'\n]*')|\xa0""", lambda match: match[1] or " ", text)
 

@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 from swarm.model import Task, TaskState
 from swarm.reports.facts import Question
 from swarm.reports.stats import MAX_MEASURED, StatsQuestion, TaskStats
+from swarm.util.sizes import show_binary_size, show_size
 from swarmctl.diagnose.nodes import Answer, Nodes
 from swarmctl.text import natural
 
@@ -139,10 +140,10 @@ def figures(stats: TaskStats) -> dict[str, str]:
         "CPUPerc": cpu,
         "CPULimit": cpu_limit,
         "CPUUsage": f"{cpu} / {cpu_limit}" if has_limit else cpu,
-        "MemUsage": _pair(_binary_size, stats.memory, stats.memory_limit),
+        "MemUsage": _pair(show_binary_size, stats.memory, stats.memory_limit),
         "MemPerc": _known(_percent, share),
-        "NetIO": _pair(_decimal_size, stats.received, stats.sent),
-        "BlockIO": _pair(_decimal_size, stats.read, stats.written),
+        "NetIO": _pair(show_size, stats.received, stats.sent),
+        "BlockIO": _pair(show_size, stats.read, stats.written),
         "PIDs": _known(str, stats.pids),
     }
 
@@ -163,20 +164,3 @@ def _percent(share: float) -> str:
 
 def _cpu_limit(cores: float) -> str:
     return f"{cores * 100:g}%" if cores else "none"
-
-
-def _binary_size(size: int) -> str:
-    return _size(size, 1024, ("B", "KiB", "MiB", "GiB", "TiB", "PiB"), digits=4)
-
-
-def _decimal_size(size: int) -> str:
-    return _size(size, 1000, ("B", "kB", "MB", "GB", "TB", "PB"), digits=3)
-
-
-def _size(size: float, base: int, units: Sequence[str], *, digits: int) -> str:
-    for unit in units:
-        rounded = float(f"{size:.{digits}g}")
-        if rounded < base or unit == units[-1]:
-            break
-        size /= base
-    return f"{rounded:g}{unit}"

@@ -9,7 +9,7 @@ from agent.session.service import Session
 from swarm.contract import FETCHING_PREFIX
 from swarm.model import TaskState, TaskStatus
 from swarm.util.backoff import Backoff
-from swarm.util.text import show_size
+from swarm.util.sizes import show_size
 
 REPORT_SECONDS: Final = (1.0, 10.0)
 """First and final interval between reports. Each report is written to the managers' log."""

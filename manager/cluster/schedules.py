@@ -16,7 +16,7 @@ from swarm.features import Feature
 from swarm.model import JobStatus, ServiceSpec, UpdateState, UpdateStatus, Version
 from swarm.reports.job_health import COMPLETED, is_scheduled, last_success
 from swarm.settings.cron import next_time
-from swarm.settings.label_values import is_on, parse_duration
+from swarm.settings.label_values import is_on, parse_time_limit
 from swarm.util.durations import SECOND
 
 MAX_ERROR: Final = 1024
@@ -42,7 +42,7 @@ def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
 def time_limit(spec: ServiceSpec) -> int | None:
     """Return the time limit for a job's run in nanoseconds, or None if it has no valid one."""
     try:
-        return parse_duration(TIMEOUT_LABEL, spec.annotations.labels.get(TIMEOUT_LABEL, ""))
+        return parse_time_limit(TIMEOUT_LABEL, spec.annotations.labels.get(TIMEOUT_LABEL, ""))
     except InvalidArgumentError:
         return None
 

@@ -13,7 +13,7 @@ from typing import Final
 from swarm.errors import HostError, WireError
 from swarm.images.reference import DIGEST
 from swarm.util.files import sync_directory
-from swarm.util.text import show_size
+from swarm.util.sizes import show_size
 
 CHUNK_BYTES: Final = 512 << 10
 

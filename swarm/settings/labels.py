@@ -30,7 +30,7 @@ from swarm.settings import (
     port_moves,
     shared_mounts,
 )
-from swarm.settings.label_values import boolean_of, parse_boolean, parse_duration
+from swarm.settings.label_values import boolean_of, parse_boolean, parse_time_limit
 from swarm.settings.one_off import ONE_OFF_LABEL
 from swarm.settings.routes import ROUTES_LABEL
 
@@ -182,7 +182,7 @@ LABELS: Final = (
     ),
     Label(
         key=contract.TIMEOUT_LABEL,
-        parse=parse_duration,
+        parse=parse_time_limit,
         change=Change.AT_ONCE,
         values="a duration such as `1h30m`",
         meaning="stops and fails a run that takes longer",

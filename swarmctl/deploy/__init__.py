@@ -32,5 +32,5 @@ The command that gathers the input and carries out the plan is :mod:`swarmctl.cl
 - ``releases``: what a deployment records. ``rollback`` turns that into a stack again, and
   ``rollback_data`` keeps it with the present data and secrets.
 - ``specs``: reads specs and tasks.
-- ``values``: converts durations, sizes, choices and templates.
+- ``values``: converts durations, choices and templates.
 """

@@ -10,8 +10,9 @@ from swarm.api.docker.swarmkit.specs_pb2 import BindOptions, Mount, TmpfsOptions
 from swarm.api.docker.swarmkit.types_pb2 import Driver
 from swarm.docker.convert import Json
 from swarm.docker.replica_volumes import SLOT_TEMPLATE, normal_target, replica_volume
+from swarm.util.sizes import parse_size
 from swarmctl.deploy.model import Project, Report
-from swarmctl.deploy.values import choice, escape_template, file_mode, size
+from swarmctl.deploy.values import choice, escape_template, file_mode
 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108
 _DRIVE: Final = re.compile(r"[a-zA-Z]:")
@@ -114,7 +115,7 @@ def _tmpfs(entry: str, report: Report) -> Mount:
     for word in words.split(","):
         name, _, value = word.partition("=")
         if name == "size":
-            mount.tmpfs_options.size_bytes = size(value)
+            mount.tmpfs_options.size_bytes = parse_size(value)
         elif name == "mode":
             mount.tmpfs_options.mode = file_mode(value)
         elif name == "ro":

@@ -10,9 +10,10 @@ from datetime import datetime
 from typing import Final
 
 from swarm.docker.convert import Json
+from swarm.util.durations import DAY, SECOND, UNITS, parse_duration
 
 _PERIODS: Final = {"daily": "every_1d", "weekly": "every_1w"}
-_SECONDS: Final = {"w": 7 * 86400, "d": 86400, "h": 3600, "m": 60, "s": 1}
+_UNITS: Final = {**UNITS, "d": DAY, "w": 7 * DAY}
 _HUB: Final = re.compile(r"(?:(?:index\.)?docker\.io/)?(?:library/)?")
 
 
@@ -31,13 +32,13 @@ def builds_first(service: Json, *, has_source: bool) -> bool:
     return never_pulls(service) or ("pull_policy" not in service and has_source)
 
 
-def period_of(service: Json) -> int | None:
+def period_of(service: Json) -> float | None:
     """Return the seconds after which a periodic policy pulls again, or None for other policies."""
     policy: str = service.get("pull_policy", "")
     policy = _PERIODS.get(policy, policy)
     if not policy.startswith("every_"):
         return None
-    return sum(int(count) * _SECONDS[unit] for count, unit in re.findall(r"(\d+)([wdhms])", policy))
+    return parse_duration(policy.removeprefix("every_"), _UNITS) / SECOND
 
 
 def is_due(service: Json, local: Json | None, now: datetime) -> bool:

@@ -10,10 +10,8 @@ from google.protobuf.message import Message
 
 from swarm.docker.json_enums import JsonEnum
 from swarm.errors import InvalidArgumentError
+from swarm.util.durations import parse_duration
 
-_NANOSECONDS: Final = {"ns": 1, "µs": 1e3, "ms": 1e6, "s": 1e9, "m": 60e9, "h": 3600e9}
-_DURATION_PART: Final = re.compile(r"([\d.]+)(ns|µs|ms|s|m|h)")
-_SIZE: Final = re.compile(r"(\d{1,18})([kmgt]?)b?", re.ASCII)
 _PLACEHOLDER: Final = (
     r"\s*\.(?:Service\.(?:ID|Name)|Task\.(?:ID|Name|Slot)"
     r"|Node\.(?:ID|Hostname|Platform\.(?:OS|Architecture)))\s*\}\}"
@@ -22,14 +20,14 @@ _OTHER_BRACES: Final = re.compile(r"\{\{(?!" + _PLACEHOLDER + ")")
 
 
 def duration(text: str | None) -> Duration | None:
-    """Convert a duration as Go prints it, such as ``1m30s``."""
+    """Convert a duration such as ``1m30s``."""
     if text is None:
         return None
-    if text.startswith("-"):
-        raise InvalidArgumentError(f"the duration {text} must not be negative")
-    parts = _DURATION_PART.findall(text)
+    nanoseconds = parse_duration(text)
+    if not 0 <= nanoseconds < 1 << 63:
+        raise InvalidArgumentError(f"the duration {text} must not be negative or exceed 292 years")
     value = Duration()
-    value.FromNanoseconds(sum(round(float(number) * _NANOSECONDS[unit]) for number, unit in parts))
+    value.FromNanoseconds(nanoseconds)
     return value
 
 
@@ -50,15 +48,6 @@ def choice(kind: type[Message], field: str, text: str | None, key: str) -> Any:
     if value is None:
         raise InvalidArgumentError(f"{key} cannot be {text!r}")
     return value
-
-
-def size(text: str) -> int:
-    """Convert the size in a tmpfs option, such as ``64m``, to bytes."""
-    match = _SIZE.fullmatch(text.lower())
-    if match is None:
-        raise InvalidArgumentError(f"{text!r} is not a size such as 64m")
-    exponent = ("", "k", "m", "g", "t").index(match[2])
-    return int(match[1]) << (10 * exponent)
 
 
 def file_mode(value: int | str) -> int:

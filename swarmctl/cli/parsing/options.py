@@ -11,6 +11,9 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from swarm.errors import InvalidArgumentError
+from swarm.util.durations import parse_duration
+from swarm.util.sizes import parse_size
 from swarmctl.cli.api import Api
 from swarmctl.cli.printing.output import ListOptions
 
@@ -26,19 +29,8 @@ TURNED_OFF: Final = "swarm.turned_off"
 GIVEN_OPTIONS: Final = "swarm.given_options"
 """Key in click's ``Context.meta``: the command's options and their values, as words."""
 
-_NANOSECONDS: Final = {
-    "ns": 1,
-    "us": 1_000,
-    "µs": 1_000,
-    "ms": 1_000_000,
-    "s": 10**9,
-    "m": 60 * 10**9,
-    "h": 3600 * 10**9,
-}
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
-_SIZE: Final = re.compile(r"(\d{1,15}(?:\.\d*)?) ?([kmgtp])?i?b?", re.IGNORECASE | re.ASCII)
 _DECIMAL: Final = re.compile(r"\d{1,6}(?:\.\d*)?|\.\d+", re.ASCII)
-_DURATION_PART: Final = re.compile(r"(\d{1,19}(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")
 
 
 def option(names: str, help_text: str, **settings: Any) -> Callable[[FunctionT], FunctionT]:
@@ -166,13 +158,13 @@ class _Duration(click.ParamType[int]):
     ) -> int:
         if isinstance(value, int):
             return value
-        text = str(value).strip()
-        if text == "0":
-            return 0
-        parts = _DURATION_PART.findall(text)
-        if not parts or "".join(number + unit for number, unit in parts) != text:
-            self.fail(f"{text!r} is not a duration such as 90s, 1h30m or 2160h", param, ctx)
-        return sum(round(float(number) * _NANOSECONDS[unit]) for number, unit in parts)
+        try:
+            duration = parse_duration(str(value).strip())
+        except InvalidArgumentError as error:
+            self.fail(str(error), param, ctx)
+        if duration < 0:
+            self.fail(f"the duration {value} must not be negative", param, ctx)
+        return duration
 
 
 DURATION: Final = _Duration()
@@ -185,12 +177,10 @@ class _Size(click.ParamType[int]):
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> int:
-        match = _SIZE.fullmatch(str(value).strip())
-        if match is None:
-            self.fail(f"{value!r} is not a size such as 512m or 1.5g", param, ctx)
-        number, unit = match.groups()
-        exponent = "kmgtp".index(unit.lower()) + 1 if unit else 0
-        return int(float(number) * 1024**exponent)
+        try:
+            return parse_size(str(value).strip())
+        except InvalidArgumentError as error:
+            self.fail(str(error), param, ctx)
 
 
 SIZE: Final = _Size()

@@ -11,7 +11,7 @@ import click
 
 from swarm.errors import InvalidArgumentError, NotFoundError
 from swarm.images.reference import Reference, parse
-from swarm.util.text import show_size
+from swarm.util.sizes import show_size
 from swarmctl.cli.parsing.groups import Group, for_each
 from swarmctl.cli.parsing.options import flag, list_options, option, pass_client
 from swarmctl.cli.printing.output import ListOptions, columns, print_warning, since

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Final
 
 from swarm.docker.convert import Json
+from swarm.errors import InvalidArgumentError
+from swarm.util.durations import SECOND, parse_duration
 from swarmctl.engineapi.errors import RefusedError
 from swarmctl.engineapi.networking import expressions
 
 Filters = Mapping[str, Sequence[str]]
-
-_UNITS: Final = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
-_DURATION: Final = re.compile(r"(\d{1,12}(?:\.\d{1,9})?)(h|ms|m|s|us|ns)")
 
 
 async def select(networks: Iterable[Json], filters: Filters) -> list[Json]:
@@ -58,12 +57,11 @@ def until(values: Sequence[str]) -> float:
     if len(values) > 1:
         raise RefusedError(400, "more than one until filter specified")
     (text,) = values
-    if text and not _DURATION.sub("", text):
-        ago = sum(float(count) * _UNITS[unit] for count, unit in _DURATION.findall(text))
-        return time.time() - ago
+    if re.fullmatch(r"\d+(\.\d+)?", text):  # This includes 0, which is also a duration.
+        return float(text)
+    with contextlib.suppress(InvalidArgumentError):
+        return time.time() - parse_duration(text) / SECOND
     try:
-        if re.fullmatch(r"\d+(\.\d+)?", text):
-            return float(text)
         return datetime.fromisoformat(text).timestamp()
     except (ValueError, OverflowError) as error:
         raise RefusedError(

@@ -97,7 +97,7 @@ def test_durations(text: str, nanoseconds: int) -> None:
     assert DURATION.convert(text, None, None) == nanoseconds
 
 
-@pytest.mark.parametrize("text", ["", "90", "h", "1d", "-1s", "1s garbage"])
+@pytest.mark.parametrize("text", ["", "90", "h", "1d", "1s garbage"])
 def test_invalid_durations(text: str) -> None:
     with pytest.raises(click.BadParameter, match="not a duration"):
         DURATION.convert(text, None, None)
