@@ -11,6 +11,7 @@ import subprocess
 import sys
 import unicodedata
 import zlib
+from collections.abc import Iterator
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
@@ -68,10 +69,7 @@ def unseal(backup: bytes, passphrase: str) -> bytes:
     sealed = body[nonce_end:]
     if len(sealed) < 16:
         raise InvalidArgumentError("the backup is incomplete")
-    # Compatibility with 0.1: it used the passphrase verbatim, including the byte order mark of a
-    # passphrase file.
-    bare = passphrase.lstrip(BOM)
-    for form in dict.fromkeys((_normalize(passphrase), bare, BOM + bare, passphrase)):
+    for form in dict.fromkeys(_forms(passphrase)):
         cipher = AESGCM(_key(form, salt))
         with contextlib.suppress(InvalidTag):
             return inflate(cipher.decrypt(nonce, sealed, _HEADER))
@@ -112,6 +110,19 @@ def try_restore(state: bytes) -> BackupContents:
             f"the backup cannot be restored: {reason or f'status {done.returncode}'}"
         )
     return BackupContents.FromString(done.stdout)
+
+
+def _forms(passphrase: str) -> Iterator[str]:
+    """Yield the texts that may have encrypted a backup with this passphrase, the usual first."""
+    yield _normalize(passphrase)
+    # Stored data: before 0.2, a passphrase was used verbatim, with its file's byte order mark.
+    bare = passphrase.lstrip(BOM)
+    yield from (bare, BOM + bare, passphrase)
+    # Stored data: before 0.14, a file in UTF-16 without that mark was read as UTF-8, up to the
+    # byte of the line break. In big-endian order, a NUL precedes that byte.
+    for encoding, end in (("utf-16-le", ""), ("utf-16-be", ""), ("utf-16-be", "\0")):
+        with contextlib.suppress(UnicodeDecodeError):
+            yield _normalize(bare.encode(encoding).decode() + end)
 
 
 def _normalize(passphrase: str) -> str:

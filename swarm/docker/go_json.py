@@ -27,7 +27,9 @@ def parse_untrusted(data: bytes) -> Any:
             raise ValueError(f"it has more than {MAX_OBJECTS} objects")
         return merge_pairs(pairs)
 
-    text = data.decode(json.detect_encoding(data), "surrogateescape").lstrip()
+    if b"\0" in data:
+        raise ValueError("it has NUL characters, as UTF-16 does: send it as UTF-8")
+    text = data.decode("utf-8-sig", "surrogateescape").lstrip()
     try:
         value, end = json.JSONDecoder(object_pairs_hook=build_object).raw_decode(text)
         cleaned, replacements = _SURROGATE.subn("\ufffd", json.dumps(value, ensure_ascii=False))

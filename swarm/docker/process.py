@@ -76,6 +76,8 @@ def without_flag(argv: Sequence[str], name: str) -> list[str]:
 
 def parse_settings(text: str | None) -> dict[str, Any]:
     """Parse the content of ``daemon.json``. Raise HostError unless it is empty or an object."""
+    if "\0" in (text or ""):
+        raise HostError("Docker's daemon.json has NUL characters, as UTF-16 does: save it as UTF-8")
     problem = "Docker would not start, as its daemon.json is not a JSON object"
     try:
         settings = json.loads((text or "").lstrip("\ufeff").rstrip().encode() or b"{}")

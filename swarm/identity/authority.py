@@ -8,7 +8,6 @@ Source: SwarmKit ``ca/certificates.go``.
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -46,7 +45,6 @@ from swarm.identity.certs import (
     weakness_of,
 )
 from swarm.identity.token import root_digest
-from swarm.util import text
 
 ROOT_VALIDITY: Final = timedelta(seconds=630_720_000)
 MIN_ROOT_VALIDITY: Final = timedelta(days=365)
@@ -259,7 +257,7 @@ def import_root_untrusted(cert_pem: bytes, key_pem: bytes, now: datetime) -> Sig
         CertificateError: the certificate is not a self-signed CA, or expires within a year.
         InvalidArgumentError: the key is unusable, or does not belong to the certificate.
     """
-    certs = certificates_untrusted(_normalize_pem(cert_pem))
+    certs = certificates_untrusted(cert_pem)
     if len(certs) > 1:
         raise CertificateError("the desired CA certificate cannot contain multiple certificates")
     (root,) = certs
@@ -272,19 +270,12 @@ def import_root_untrusted(cert_pem: bytes, key_pem: bytes, now: datetime) -> Sig
     if len(key_pem) > MAX_PEM:
         raise InvalidArgumentError(f"the CA key is larger than {MAX_PEM} bytes")
     try:
-        key = load_key(_normalize_pem(key_pem))
+        key = load_key(key_pem)
     except ValueError as error:
         raise InvalidArgumentError(f"the CA key cannot be used: {error}") from error
     if public_key_der(key.public_key()) != public_key_der(root.public_key()):
         raise InvalidArgumentError("the CA key does not belong to the CA certificate")
     return SigningCA(cert_pem=pem_of(certs), key_pem=key_pem_of(key))
-
-
-def _normalize_pem(data: bytes) -> bytes:
-    """Normalize user-supplied PEM data. Invalid data is left for the parser to reject."""
-    with contextlib.suppress(InvalidArgumentError):
-        return text.pem(data, "") if len(data) <= MAX_PEM else data
-    return data
 
 
 def new_key_and_csr() -> tuple[bytes, bytes]:

@@ -108,7 +108,8 @@ def _configured(
     if credentials is None:
         return context
     try:
-        context.load_verify_locations(cadata=credentials.root_pem.decode("ascii"))
+        # This takes only ASCII, but a user's file may have other text between the certificates.
+        context.load_verify_locations(cadata=credentials.root_pem.decode("ascii", "ignore"))
         if credentials.cert_pem is not None and credentials.key_pem is not None:
             load_cert_chain(context, credentials.cert_pem, credentials.key_pem)
     except (OSError, ValueError) as error:

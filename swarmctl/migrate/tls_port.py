@@ -83,7 +83,8 @@ def findings(
 def undo_advice() -> str:
     """Return a reminder for an undo if the daemon serves a port with the operator's TLS files."""
     try:
-        settings = tomllib.loads(Path(os.environ.get(SWARM_CONFIG) or DAEMON_CONFIG).read_text())
+        path = Path(os.environ.get(SWARM_CONFIG) or DAEMON_CONFIG)
+        settings = tomllib.loads(path.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError):
         return ""
     if not (settings.get("api-addr") and settings.get("api-tlscert")):

@@ -162,7 +162,7 @@ def _set_switch(path: Path, key: str, *, value: bool) -> dict[str, Any]:
     checked = subprocess.run(command, capture_output=True, text=True, check=False)
     if checked.returncode:
         raise HostError(checked.stderr.strip().removeprefix("swarm daemon: "))
-    text = re.sub(r"\r\n?", "\n", data.decode(json.detect_encoding(data)))
+    text = re.sub(r"\r\n?", "\n", data.decode("utf-8-sig"))
     before = tomllib.loads(text)
     pattern = rf"""(?m)^(\s*["']?{key}["']?\s*=\s*)(true|false)"""
     text, replacements = re.subn(pattern, rf"\g<1>{json.dumps(value)}", text)

@@ -392,7 +392,7 @@ def _key_source(file: BinaryIO | None) -> Callable[[], str]:
     @functools.cache
     def unlock_key() -> str:
         if file is not None:
-            return first_line(file, "the unlock key file")
+            return first_line(file, f"the unlock key file {file.name}")
         if not sys.stdin.isatty():
             raise InvalidArgumentError(
                 "this swarm uses autolock: give its key with --unlock-key-file"

@@ -81,8 +81,8 @@ def absent_managers(nodes: Iterable[Node]) -> list[str]:
 def _unlock(client: Client, key_file: BinaryIO | None) -> None:
     if key_file is None:
         raise PreconditionError("this manager is locked: give its key with --unlock-key-file")
-    request = local_pb2.UnlockRequest(unlock_key=first_line(key_file, "the unlock key file"))
-    client.local.Unlock(request, timeout=UNLOCK_TIMEOUT)
+    key = first_line(key_file, f"the unlock key file {key_file.name}")
+    client.local.Unlock(local_pb2.UnlockRequest(unlock_key=key), timeout=UNLOCK_TIMEOUT)
 
 
 def _problem(client: Client, info: local_pb2.InfoResponse, role: str | None) -> str:

@@ -10,6 +10,8 @@ import os
 from pathlib import Path
 from typing import Final
 
+from swarm.errors import InvalidArgumentError
+from swarm.util.text import decode
 from swarmctl.cli.printing.output import print_warning
 
 _VARIABLES: Final = {
@@ -29,13 +31,15 @@ def proxy_variables(*, is_remote: bool = False) -> dict[str, str]:
     """
     path = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
     try:
-        proxies = json.loads(path.read_bytes().strip() or b"{}").get("proxies") or {}
+        text = decode(path.read_bytes(), "the file")
+        proxies = json.loads(text.strip() or "{}").get("proxies") or {}
         host = "default" if is_remote else os.environ.get("DOCKER_HOST") or _DEFAULT_HOST
         settings = proxies.get(host, proxies.get("default")) or {}
         values = {_VARIABLES.get(key.lower()): value for key, value in settings.items()}
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError, AttributeError) as error:  # Compose also goes on without them.
+    except (OSError, ValueError, AttributeError, InvalidArgumentError) as error:
+        # Compose also goes on without them.
         print_warning(f"any proxies in {path} are ignored: {error}")
         return {}
     variables = {}

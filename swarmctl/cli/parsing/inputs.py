@@ -1,4 +1,4 @@
-"""Parses ``--env`` and ``--env-file``, accepting the common encodings and line endings."""
+"""Parses ``--env`` and ``--env-file``."""
 
 from __future__ import annotations
 
@@ -69,8 +69,6 @@ def env_file(path: str) -> Iterator[str]:
             raise _invalid(
                 f"{path}:{number}: write NAME=VALUE, with no 'export' and no spaces before the '='"
             )
-        if "\0" in line:
-            raise _invalid(f"{path}:{number}: the value of {name} contains a NUL character")
         for pattern, what in _SURPRISES:
             if re.search(pattern, line.partition("=")[2]):
                 problem = f"{path}:{number}: the value of {name} includes {what}"
@@ -91,8 +89,7 @@ def _read(path: str) -> str:
     try:
         return decode(data, path)
     except InvalidArgumentError as error:
-        line = data.count(b"\n", 0, getattr(error.__cause__, "start", 0)) + 1
-        raise _invalid(f"{path}:{line}: invalid UTF-8; save the file as UTF-8") from error
+        raise _invalid(str(error)) from error
 
 
 def _invalid(message: str) -> click.BadParameter:

@@ -14,6 +14,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from swarm.errors import HostError
+from swarm.util.text import decode
 from swarmctl.cli.api import Api
 
 DOCKER_HUB: Final = "https://index.docker.io/v1/"
@@ -34,14 +35,14 @@ def registry_auth(image: str) -> str:
 
     Raises:
         HostError: the file or the helper program cannot be read.
+        InvalidArgumentError: the file is not UTF-8.
     """
-    directory = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker")
+    file = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
     registry = registry_of(image)
-    if not (directory / "config.json").exists():
+    if not file.exists():
         return ""
     try:
-        data = (directory / "config.json").read_bytes()
-        config: dict[str, Any] = json.loads(data) if data.strip() else {}
+        config: dict[str, Any] = json.loads(decode(file.read_bytes(), str(file)).strip() or "{}")
         login = _login(config, registry)
     except (
         OSError,
@@ -52,7 +53,7 @@ def registry_auth(image: str) -> str:
         subprocess.SubprocessError,
     ) as error:
         raise HostError(
-            f"cannot read the credentials for {registry} with {directory / 'config.json'}:"
+            f"cannot read the credentials for {registry} with {file}:"
             f" {error}. Run 'docker login' again"
         ) from error
     if not login:

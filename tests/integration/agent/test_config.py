@@ -70,11 +70,18 @@ def test_only_a_file_that_was_asked_for_must_exist(file, load):
         load("--config", str(file))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_a_file_is_read_however_it_was_saved(file, load, encoding, newline):
     file.write_text(TEXT, encoding=encoding, newline=newline)
     assert load() == OPTIONS
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "latin-1"])
+def test_another_encoding_is_refused(file, load, encoding):
+    file.write_text('hostname = "\u00e9"' if encoding == "latin-1" else TEXT, encoding=encoding)
+    with pytest.raises(InvalidArgumentError, match=f"^{file} .* save it as UTF-8"):
+        load()
 
 
 def test_no_break_spaces_count_only_in_strings(file, load):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.errors import HostError
+from swarm.errors import HostError, InvalidArgumentError
 from swarmctl.cli.services.registry import registry_auth, registry_of
 
 
@@ -22,7 +22,7 @@ def test_the_login_for_an_images_registry(tmp_path: Path, monkeypatch: pytest.Mo
     assert found == {"username": "me", "password": "se:cret", "serveraddress": "r.example:5000"}
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize(
     ("key", "image"),
     [
@@ -46,6 +46,9 @@ def test_an_empty_file_has_no_login_and_a_damaged_one_is_named(tmp_path, monkeyp
     assert registry_auth("nginx") == ""
     (tmp_path / "config.json").write_text('{"auths": 7}')
     with pytest.raises(HostError, match=r"config\.json.*docker login"):
+        registry_auth("nginx")
+    (tmp_path / "config.json").write_text("{}", encoding="utf-16")
+    with pytest.raises(InvalidArgumentError, match=r"config\.json .* save it as UTF-8"):
         registry_auth("nginx")
 
 

@@ -6,7 +6,7 @@ import pytest
 from swarmctl.cli.parsing.inputs import MAX_ENV_FILE, environment
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_encodings_and_line_ends(tmp_path, monkeypatch, encoding, newline):
     monkeypatch.setenv("MINE", "1")
@@ -21,8 +21,9 @@ def test_encodings_and_line_ends(tmp_path, monkeypatch, encoding, newline):
         (b"A=1\nexport B=hunter2", "env:2: write NAME=VALUE"),
         (b"A = hunter2", "env:1: write NAME=VALUE"),
         (b"=hunter2", "env:1: write NAME=VALUE"),
-        (b"\nA=hunter2\xe9", "env:2: invalid UTF-8"),
-        ("A=hunter2".encode("utf-16-le"), "env:1: write NAME=VALUE"),
+        (b"\nA=hunter2\xe9", "env has bytes that are not UTF-8 in line 2"),
+        ("A=hunter2".encode("utf-16"), "env has bytes .* save it as UTF-8"),
+        ("A=hunter2".encode("utf-16-le"), "env has a NUL .* save it as UTF-8"),
         (b"A=hunter2\0", "NUL"),
         pytest.param(b"#" * (MAX_ENV_FILE + 1), "larger than", id="large"),
     ],

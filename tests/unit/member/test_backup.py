@@ -55,3 +55,14 @@ def test_backup_with_a_byte_order_mark_in_its_passphrase_opens(
         old_release.setattr(backup, "_normalize", str)
         sealed = backup.seal(STATE, "\ufeffcorrect horse ")
     assert backup.unseal(sealed, "correct horse ") == STATE
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("encoding", "end"), [("utf-16-le", "\n"), ("utf-16-be", "\n"), ("utf-16-be", "")]
+)
+def test_backup_with_a_misread_utf_16_passphrase_opens(encoding: str, end: str) -> None:
+    """Stored data: before 0.14, such a file was read as UTF-8."""
+    passphrase = "correct horse battery staple, twice"  # The key ignores a short one's last NULs.
+    misread = f"{passphrase}{end}".encode(encoding).decode().partition("\n")[0]
+    assert backup.unseal(backup.seal(STATE, misread), passphrase) == STATE

@@ -7,18 +7,21 @@ from datetime import UTC, datetime
 
 import pytest
 
+from swarm.docker import go_json
+from swarm.docker.process import parse_settings
 from swarm.errors import HostError, InvalidArgumentError
 from swarm.identity.authority import import_root_untrusted, new_root
+from swarm.identity.certs import Credentials
 from swarm.identity.token import JoinToken, new_token
 from swarm.identity.unlock import format_unlock_key, parse_unlock_key
+from swarm.net.tls import client_context
 from swarm.util import text
 from swarm.util.files import read_texts
 
 NOW = datetime.now(UTC)
 ROOT = new_root(NOW)
 saved_as = pytest.mark.parametrize(
-    ("encoding", "end"),
-    [("utf-8", "\r\n"), ("utf-8", "\r"), ("utf-8-sig", "\n"), ("utf-16", "\r\n"), ("utf-32", "\n")],
+    ("encoding", "end"), [("utf-8", "\n"), ("utf-8", "\r\n"), ("utf-8-sig", "\r\n")]
 )
 
 
@@ -33,13 +36,29 @@ def test_first_line(encoding, end):
     [
         (b"", "empty"),
         (b"\n \n", "empty"),
-        (b"caf\xe9", "UTF-8"),
         (b"x" * text.MAX_LINE, "too long"),
     ],
-    ids=["nothing", "blank", "latin-1", "long"],
+    ids=["nothing", "blank", "long"],
 )
 def test_file_without_a_usable_line(data, words):
     with pytest.raises(InvalidArgumentError, match=f"^it .*{words}"):
+        text.first_line(io.BytesIO(data), "it")
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        ("\nhunter\u00e9".encode("latin-1"), "bytes that are not UTF-8 in line 2"),
+        (b"\xef\xbb\xbf\n\xe9", "bytes that are not UTF-8 in line 2"),
+        ("hunter\n".encode("utf-16"), "bytes that are not UTF-8 in line 1"),
+        ("hunter\n".encode("utf-32"), "bytes that are not UTF-8 in line 1"),
+        ("hunter\n".encode("utf-16-le"), "a NUL character in line 1, as UTF-16 does"),
+        ("\nhunter\n".encode("utf-16-le"), "a NUL character in line 2, as UTF-16 does"),
+        ("hunter\n".encode("utf-16-be"), "a NUL character in line 1, as UTF-16 does"),
+    ],
+)
+def test_another_encoding_is_refused_with_its_cause(data, cause):
+    with pytest.raises(InvalidArgumentError, match=f"^it has {cause}: save it as UTF-8$"):
         text.first_line(io.BytesIO(data), "it")
 
 
@@ -52,16 +71,31 @@ def test_pasted_token_and_unlock_key(form):
 
 @saved_as
 def test_certificate_files(tmp_path, encoding, end):
-    def saved(pem):
-        lines = ["subject=M\u00fcller", *(f"  {line} " for line in pem.decode().splitlines())]
-        return end.join(lines).encode(encoding)
+    files = {"ca.pem": f"{ROOT.cert_pem.decode()}M\u00fcller\n", "key.pem": ROOT.key_pem.decode()}
+    for name, content in files.items():
+        (tmp_path / name).write_text(content, encoding=encoding, newline=end)
+    certificate, key = map(str.encode, read_texts(tmp_path, files))
+    assert certificate.startswith(b"-----BEGIN")
+    assert import_root_untrusted(certificate, key, NOW) == ROOT
+    context = client_context(Credentials(root_pem=certificate, cert_pem=certificate, key_pem=key))
+    assert len(context.get_ca_certs()) == 1
 
-    assert import_root_untrusted(saved(ROOT.cert_pem), saved(ROOT.key_pem), NOW) == ROOT
-    (tmp_path / "ca.pem").write_bytes(saved(ROOT.cert_pem * 2))
-    assert read_texts(tmp_path, ["ca.pem"]) == (ROOT.cert_pem.decode() * 2,)
 
-
-def test_certificate_in_another_format_is_named(tmp_path):
-    (tmp_path / "ca.pem").write_bytes(b"\x30\x82\x01\x00")
-    with pytest.raises(HostError, match=r"ca\.pem is not in PEM format"):
+@pytest.mark.parametrize(
+    "data", [b"\x30\x82\x01\x00", ROOT.cert_pem.decode().encode("utf-16")], ids=["DER", "UTF-16"]
+)
+def test_certificate_in_another_format_is_named(tmp_path, data):
+    (tmp_path / "ca.pem").write_bytes(data)
+    with pytest.raises(HostError, match=r"ca\.pem is not in PEM format: it must be UTF-8"):
         read_texts(tmp_path, ["ca.pem"])
+
+
+def test_dockers_settings_in_utf_16_are_refused_with_the_cause():
+    with pytest.raises(HostError, match=r"daemon\.json .* save it as UTF-8"):
+        parse_settings("{}".encode("utf-16").decode(errors="replace"))
+
+
+def test_a_request_body_is_utf_8():
+    assert go_json.parse_untrusted("[1]".encode("utf-8-sig")) == [1]
+    with pytest.raises(ValueError, match="send it as UTF-8"):
+        go_json.parse_untrusted("[1]".encode("utf-16"))
