@@ -220,8 +220,6 @@ def _published_ports() -> Layout:
         chains=with_rules(chains, rules),
         sets=sets,
         user_chain="user",
-        obsolete=r"chain (guard|input|clean(-output)?|(pick|hash)[46](at)?-\d+)"
-        r"|map (vips|slots)[46](at)?",
     )
     return Layout(table=table, groups=groups, balances=False)
 

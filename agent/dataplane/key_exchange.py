@@ -69,19 +69,12 @@ class KeyExchange:
 
     async def follow_socket(self) -> None:
         """Hand the worker's current ESP socket to the keeper, and close the previous one."""
-
-        def read(node: Reconciler) -> tuple[socket.socket | None, bool]:
-            on_host = node.encryption.on_host
-            return node.encryption.namespace.socket, on_host.is_searched and not on_host.exists
-
-        current, is_upgraded = await self._worker.call(read)
+        current = await self._worker.call(lambda node: node.encryption.namespace.socket)
         if current is not self._socket:
             self.close()
             self._socket = current
             if self._kept is not None:
                 self._kept.current.keep(current)
-        if is_upgraded and self._kept is not None and self._kept.on_host.socket is not None:
-            self._kept.on_host.keep(None)
 
     def close(self) -> None:
         """Close the ESP socket. The keeper process's copy stays open."""

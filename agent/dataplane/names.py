@@ -15,10 +15,7 @@ HOST_SCOPE: Final = ""
 """The scope name of the host's network namespace. A router's scope is the router's name."""
 
 IPSEC_SCOPE: Final = "ipsec"
-"""The name of the IPsec namespace, and of its scope.
-
-Its file lies among the routers', so a release before 0.13 removes it like an unwanted router.
-"""
+"""The name of the IPsec namespace, and of its scope. Its file lies among the routers'."""
 
 TABLE: Final = "overswarm"
 """Name of the main nftables tables in routers, and of the host's table for outbound access."""
@@ -29,10 +26,6 @@ BRIDGES_TABLE: Final = "overswarm-bridges"
 TUNNEL_TABLE: Final = "overswarm-tunnel"
 ESP_TABLE: Final = "overswarm-esp"
 """The host's nftables tables that pass ESP to and from the IPsec namespace."""
-HOST_IPSEC_TABLE: Final = "overswarm-ipsec"
-"""Compatibility with 0.12 and earlier: the tables that guard IPsec in the host's namespace."""
-UPGRADE_TABLE: Final = "overswarm-upgrade"
-"""The temporary tables with which IPsec moves from the host into its namespace."""
 TIMEOUTS_TABLE: Final = "overswarm-timeouts"
 LIVENESS_TABLE: Final = "overswarm-liveness"
 """The host's nftables table that reports paths in use and answers to liveness probes."""
@@ -87,9 +80,6 @@ RESERVATION_PROTOCOL: Final = 86
 """``rtm_protocol`` of the host's routes that keep Docker out of the overlay networks' subnets."""
 IPSEC_PROTOCOL: Final = 87
 """``rtm_protocol`` of the route in :data:`IPSEC_ROUTING_TABLE`."""
-
-MESH_ROUTING_TABLE: Final = 0x6F76
-"""The host's routing table for the ingress network, used only for published ports."""
 
 IPSEC_ROUTING_TABLE: Final = 0x6F77
 """The routing table that keeps a restricted host from forwarding the IPsec namespace's packets."""

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Final, NamedTuple
 
 import structlog
@@ -15,14 +16,13 @@ import structlog
 from agent.dataplane import names
 from agent.dataplane.drivers import drops
 from agent.dataplane.drivers.trace_table import TraceTable
-from agent.dataplane.kernel.packet_loss import Loss
-from agent.dataplane.kernel.path_probe import PathResult
+from agent.dataplane.kernel.packet_loss import Loss, count_loss
+from agent.dataplane.kernel.path_probe import PathProber, PathResult, ProbeDevice
 from agent.dataplane.liveness import Liveness
 from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import VXLAN_OVERHEAD
 from agent.dataplane.plan import tunnel_rules
 from agent.dataplane.plan.esp_link import Format
-from agent.dataplane.probers import Probers
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
 from agent.places import HOST
@@ -78,8 +78,8 @@ class Paths:
         self._worker = worker
         self._liveness = liveness
         self._adapt = adapt
-        self._probers = Probers(worker)
-        self._examinations = 0
+        self._prober: PathProber | None = None
+        self._is_paused = False
         self._probing = asyncio.Lock()
         self._tracing = asyncio.Lock()
         self.next_probe: dict[IPAddress, float] = {}
@@ -87,14 +87,14 @@ class Paths:
 
     @contextlib.asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
-        """Suspend probing inside the block, so that the probe devices can be removed."""
-        self._probers.paused = True
+        """Suspend probing inside the block, so that the probe device can be removed."""
+        self._is_paused = True
         try:
             self.close()
             async with self._probing:
                 yield
         finally:
-            self._probers.paused = False
+            self._is_paused = False
 
     async def run(self) -> None:
         while True:
@@ -112,22 +112,21 @@ class Paths:
         """
         async with self._probing:
             known = await self._worker.call(lambda node: node.networks.vteps())
-            if not self._examinations:
-                await self._probers.release_old_vni(known)
             if only_due and self._is_up_to_date(known):
                 return 0
-            if not await self._probers.open():
+            prober = await self._open()
+            if prober is None:
                 return 0
             encrypted = await self._worker.call(_encrypted_paths)
             answers = 0
-            vteps = sorted(known.intersection(self._probers.peers or ()), key=lambda ip: ip.packed)
+            vteps = sorted(known & prober.peers, key=lambda ip: ip.packed)
             interval = min(max(PROBE_INTERVAL[0], len(vteps)), PROBE_INTERVAL[1])
             for vtep in vteps:
                 now = time.monotonic()
                 if only_due and now < self.next_probe.get(vtep, 0.0):
                     continue
                 result = await self._measure_path(vtep, encrypted.get(vtep, _PLAIN))
-                if self._probers.peers is None:
+                if self._prober is None:
                     break  # the device is being removed
                 is_settled = False
                 if result is not None:
@@ -137,6 +136,19 @@ class Paths:
                 self.next_probe[vtep] = now + interval / (1 if is_settled else 10)
             return answers
 
+    async def _open(self, others: Collection[IPAddress] = ()) -> PathProber | None:
+        """Return a prober for all peers and ``others``, or None if paused or without underlay."""
+        if self._is_paused:
+            return None
+        device = await self._worker.call(lambda node: node.underlay.open_probe_device(others))
+        if device is not None and self._prober is None:
+            self._start_prober(device)
+        return self._prober
+
+    def _start_prober(self, device: ProbeDevice) -> None:
+        if not self._is_paused:  # Probing may have been paused while the device was being opened.
+            self._prober = PathProber(device)
+
     def _is_up_to_date(self, vteps: frozenset[IPAddress]) -> bool:
         """Return whether the probe device already has these peers and no probe is due.
 
@@ -144,18 +156,14 @@ class Paths:
         """
         now = time.monotonic()
         return (
-            self._probers.peers is not None
-            and vteps <= self._probers.peers
+            self._prober is not None
+            and vteps <= self._prober.peers
             and all(now < self.next_probe.get(vtep, 0.0) for vtep in vteps)
         )
 
     async def examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
         """Probe the given nodes now, apply the results, and find rules that drop the probes."""
-        self._examinations += 1
-        try:
-            return await self._examine([vtep for vtep in vteps if vtep != self._settings.vtep])
-        finally:
-            self._examinations -= 1
+        return await self._examine([vtep for vtep in vteps if vtep != self._settings.vtep])
 
     async def _measure(self, vteps: Collection[IPAddress]) -> dict[IPAddress, PathResult | None]:
         encrypted = await self._worker.call(_encrypted_paths)
@@ -165,8 +173,10 @@ class Paths:
         return dict(zip(vteps, results, strict=True))
 
     async def _measure_path(self, vtep: IPAddress, path: _EncryptedPath) -> PathResult | None:
+        if self._prober is None:
+            return None
         is_upgrading = path.format == Format.UPGRADING
-        result = await self._probers.measure(vtep, path.mtu, try_esp_in_udp=is_upgrading)
+        result = await self._prober.measure(vtep, path.mtu, try_esp_in_udp=is_upgrading)
         if result is None or result.encrypted_loss:
             self._liveness.check([vtep])  # This finds faults on paths that carry no traffic.
         return result
@@ -190,18 +200,13 @@ class Paths:
                 # Tracing must stop even if this task is cancelled a second time.
                 await asyncio.shield(self._worker.call(lambda _: table.close()))
 
-    async def _count_losses(self, vteps: Collection[IPAddress]) -> dict[IPAddress, Loss]:
-        if len(vteps) > MAX_COUNTED_PATHS:
-            return dict.fromkeys(vteps, Loss())
-        losses = await asyncio.gather(*map(self._probers.count_loss, vteps))
-        return dict(zip(vteps, losses, strict=True))
-
     async def _examine(self, vteps: Collection[IPAddress]) -> tuple[ProbeFacts, ...]:
         start = time.monotonic()
-        if not await self._probers.open(vteps):
+        prober = await self._open(vteps)
+        if prober is None:
             raise PreconditionError(f"no interface has the tunnel address {self._settings.source}")
         (results, trace), losses = await asyncio.gather(
-            self._measure_and_explain(vteps), self._count_losses(vteps)
+            self._measure_and_explain(vteps), _count_losses(prober, vteps)
         )
         device_mtu = await self._worker.call(lambda node: node.underlay.device_mtu())
         encrypted = await self._worker.call(_encrypted_paths)
@@ -209,7 +214,7 @@ class Paths:
         encrypted_failures = self._liveness.unreachable(encrypted=True)
         probes = []
         for vtep, result in results.items():
-            heard = vtep in trace.seen or self._probers.last_heard(vtep) > start
+            heard = vtep in trace.seen or prober.heard.get(vtep, 0.0) > start
             path = encrypted.get(vtep, _PLAIN)
             facts = ProbeFacts(
                 vtep=str(vtep),
@@ -303,7 +308,16 @@ class Paths:
         return changed
 
     def close(self) -> None:
-        self._probers.close()
+        prober, self._prober = self._prober, None
+        if prober is not None:
+            prober.close()
+
+
+async def _count_losses(prober: PathProber, vteps: Collection[IPAddress]) -> dict[IPAddress, Loss]:
+    if len(vteps) > MAX_COUNTED_PATHS:
+        return dict.fromkeys(vteps, Loss())
+    losses = await asyncio.gather(*(count_loss(partial(prober.send, vtep)) for vtep in vteps))
+    return dict(zip(vteps, losses, strict=True))
 
 
 def _encrypted_paths(node: Reconciler) -> dict[IPAddress, _EncryptedPath]:

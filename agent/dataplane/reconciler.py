@@ -14,7 +14,6 @@ from dataclasses import replace
 from typing import TypeVar
 
 from agent.dataplane import names
-from agent.dataplane.drivers import compat_tuning
 from agent.dataplane.host.encryption import Encryption
 from agent.dataplane.host.host_forwarding import ForwardingControl
 from agent.dataplane.host.mesh import MeshConnection
@@ -71,7 +70,7 @@ class Reconciler:
         self.runner = runner = PlanRunner(kernel)
         self.networks = networks = WantedNetworks()
         self.inherited = Inherited()
-        self.forwarding = ForwardingControl(runner, settings.run_dir)
+        self.forwarding = ForwardingControl(runner)
         self.outbound = OutboundAccess(
             settings, runner, self.forwarding, networks.unmanaged_containers
         )
@@ -433,10 +432,6 @@ class Reconciler:
         network = self.networks[network_id]
         endpoints = filter(None, map(network.endpoints.get, endpoint_ids))
         running = [own for own in endpoints if self.kernel.container_exists(own.netns)]
-        if not network.fabric.routes_everything:
-            for endpoint in running:
-                for interface in _container_interfaces(network, endpoint):
-                    compat_tuning.undo(interface)
         result = self.check_containers(network_id, [own.id for own in running])
         ports = [names.outbound_name(own.id) for own in running]
         return result + self.outbound.repair_interfaces(ports)

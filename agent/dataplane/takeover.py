@@ -12,8 +12,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final, Literal
 
-import structlog
-
 from agent.dataplane import names
 from agent.dataplane.host.outbound import IFNAME
 from agent.dataplane.inherited import Inherited
@@ -33,8 +31,6 @@ CONTAINERS_PER_STEP: Final = 32
 
 This bounds how long a check can delay an attach.
 """
-
-log = structlog.get_logger(component="agent.dataplane")
 
 
 def reconcile(node: Reconciler, wanted: WantedState, *, defer: bool = False) -> ReconcileReport:
@@ -63,10 +59,6 @@ def reconcile(node: Reconciler, wanted: WantedState, *, defer: bool = False) -> 
             with _recording(failures, "network", requested.id):
                 links[requested.id] = node.kernel.watch_router(names.router_name(requested.id))
                 _load(node, requested, wanted, failures)
-    try:
-        node.encryption.move_devices()
-    except SwarmError as error:  # The routers' checks replace the devices, at the cost of a pause.
-        log.warning("ipsec.move_failed", reason=str(error))
     # A check removes the host's unused rules, so none may run before all networks are loaded.
     adopted: list[str] = []
     attached: list[str] = []
@@ -131,7 +123,7 @@ def _report(node: Reconciler, operations_before: int) -> ReconcileReport:
 def _prepare_encrypted(node: Reconciler, networks: list[OverlayNetwork]) -> list[ReconcileFailure]:
     """Set up the IPsec namespace for encrypted networks, and return the failures.
 
-    On failure their routers are removed, because their devices might be on the host.
+    On failure their routers are removed, because nothing would renew their keys.
     """
     node.encryption.take_over()
     try:

@@ -100,11 +100,6 @@ class FastPath:
         """
         return next(iter(self._reasons.copy().values()), None)
 
-    @property
-    def is_loaded(self) -> bool:
-        """Whether :meth:`start` has loaded the BPF programs."""
-        return self._loader is not None
-
     def start(self, host: int, veto: Problem | None = None, in_router: int | None = None) -> None:
         """Load the BPF programs, unless ``veto`` gives a reason not to.
 
@@ -221,18 +216,10 @@ class FastPath:
 
     # --- routers -----------------------------------------------------------------------------
 
-    def put_router(
-        self, name: str, interfaces: Interfaces | None, veto: Problem | None = None
-    ) -> None:
-        """Attach the BPF programs to a router, or repair or remove them.
-
-        Args:
-            name: the router's name.
-            interfaces: where the programs belong. If None, they are removed.
-            veto: if set, the programs are removed, and this reason is reported to the operator.
-        """
+    def put_router(self, name: str, interfaces: Interfaces | None) -> None:
+        """Attach or repair a router's BPF programs on ``interfaces``, or remove them if None."""
         with self._attempt(f"router {name}"), RouteSocket() as netlink:
-            if interfaces and not veto and self._loader is not None:
+            if interfaces and self._loader is not None:
                 self._equip(netlink, self._loader, name, interfaces)
             elif netlink.link(UPLINK) is not None:
                 self.forget_router(name)
@@ -244,8 +231,6 @@ class FastPath:
                     rtnetlink.delete_link(UPLINK),
                 )
                 tracking.restore_timeouts()
-            if veto:
-                raise FixableHostError(veto.text, veto.remedy)
 
     def _equip(
         self, netlink: RouteSocket, loader: Loader, name: str, interfaces: Interfaces
@@ -257,8 +242,8 @@ class FastPath:
         with in_netns(self._host):
             host = RouteSocket()
         with host:
-            # A sealed router's uplink carries nothing. Its index names the router in the cache, its
-            # qdisc keeps the shared filters, and earlier releases find the programs by it.
+            # A sealed router's uplink carries nothing. Its index names the router in the cache, and
+            # its qdisc keeps the shared filters.
             near, far = self._uplink(netlink, host, name)
             missing = {near.index, *interfaces.ports} - tc.qdiscs(netlink).keys()
             netlink.request(*(tc.add_qdisc(index, shared=True) for index in sorted(missing)))

@@ -1,7 +1,7 @@
 """Marks loaded BPF programs, so that the next agent can tell whether they are still right.
 
 A stamp is a digest in the map ``stamps``, which is bound to a program. So it disappears with that
-program, whoever replaces it. The programs of 0.10 and earlier have no such map.
+program, whoever replaces it.
 """
 
 from __future__ import annotations

@@ -47,12 +47,6 @@ def places(egress: str, ingress: str, priority: int = tc.PRIORITY) -> Places:
 TUNNELS: Final = places("to_underlay", "from_underlay")
 EGRESS, INGRESS = TUNNELS
 
-AFTER_UPGRADE: Final = (
-    "it starts with the next boot,"
-    " or when you restart the daemon once with --no-fast-path and once without"
-)
-"""The remedy if an upgrade has deferred a part of the fast path."""
-
 
 def has_tcx() -> bool:
     with contextlib.suppress(HostError):  # without libbpf
@@ -82,8 +76,8 @@ def is_ethernet(link: Link) -> bool:
 
 def check(netlink: RouteSocket, link: Link) -> None:
     """Raise HostError if the BPF programs cannot be attached to an interface."""
-    if not is_ethernet(link):  # only an upgrade leaves a router unsealed there
-        raise FixableHostError(f"{link.name} is not an Ethernet interface", AFTER_UPGRADE)
+    if not is_ethernet(link):  # A router may have failed to become sealed.
+        raise HostError(f"{link.name} is not an Ethernet interface")
     check_qdisc(netlink, link)
 
 

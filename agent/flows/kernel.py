@@ -94,7 +94,8 @@ def _list(nft: Nftables, table: str, name: str) -> Iterator[tuple[Element, Count
     for item in listed.get("elem", ()):
         element = item["elem"]
         if "counter" not in element:
-            continue  # Release 0.11 on Linux 5.10 has added it. Its connections count as lost.
+            # Compatibility with 0.13: on Linux 5.10, its sets can still hold such elements.
+            continue
         client, server, protocol, port = element["val"]["concat"]
         expiry = now + element.get("expires", 0) + 1  # nft rounds down to seconds
         last = min(expiry - element.get("timeout", listed["timeout"]), now)

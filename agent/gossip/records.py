@@ -68,7 +68,7 @@ class EndpointRecord:
         fallback: whether the task is not serving yet, but is used while no healthy one has its
             names. If so, ``service_disabled`` is set too.
         portless: a digest of the task's spec if the task listens on no port; otherwise empty.
-            Docker engines and releases before 0.7 always leave it empty.
+            Docker engines always leave it empty.
         task_id: set only if the name does not show it. Read it with :func:`task_id_of`.
     """
 
@@ -92,8 +92,7 @@ class EndpointRecord:
     def encode(self) -> bytes:
         """Encode the record. That of a mere fallback is concealed in a plain container's record.
 
-        Releases before 0.13 would list a starting task beside the healthy ones, and Docker engines
-        enable a disabled backend when they receive it in a bulk sync.
+        Docker engines enable a disabled backend when they receive it in a bulk sync.
         """
         message = self._message()
         if self.fallback and not self.starting:
@@ -168,8 +167,7 @@ class PeerRecord:
     Attributes:
         endpoint_ip: the endpoint's IP address, with its prefix length.
         tunnel_endpoint_ip: data path address of the endpoint's host.
-        owner: the service or container that owns the address. Docker engines and release 0.1.0 omit
-            it.
+        owner: the service or container that owns the address. Docker engines omit it.
         esp_in_udp: whether the host encapsulates ESP in UDP for peers that also set this flag.
         mtu_limit: the largest MTU that the host can carry on a bridged network; 0 if unknown.
     """

@@ -179,14 +179,6 @@ def count_open(backends: Collection[IPAddress], ignored_marks: Collection[int] =
     return sum(entry.backend in backends and entry.mark not in ignored_marks for entry in entries)
 
 
-def any_redirected_to(backends: Collection[IPAddress]) -> bool:
-    """Return whether any live connection was DNATed to one of ``backends``."""
-    return any(
-        entry.redirected and entry.backend in backends and (entry.open or entry.protocol != _TCP)
-        for entry in find_to(backends)
-    )
-
-
 def delete_unestablished(marks: Collection[int]) -> int:
     """Delete the entries with one of these marks, except those of established connections."""
     hints = {mark.to_bytes(4, "big") for mark in marks}

@@ -72,8 +72,8 @@ def decode_untrusted(body: bytes) -> Announcement:
         raise WireError(f"the nonces of an announcement must have {NONCE_SIZE} bytes")
     if not {len(message.source), len(message.destination)} <= {4, 16}:
         raise WireError("an address of an announcement is malformed")
-    if message.public_key and not is_public_key(message.public_key):
-        raise WireError("the public key of an announcement is invalid")
+    if (message.outbound or message.public_key) and not is_public_key(message.public_key):
+        raise WireError("the public key of an announcement is missing or invalid")
     return Announcement(
         source=ip_address(message.source),
         destination=ip_address(message.destination),

@@ -80,7 +80,7 @@ class NetworkService:
         files = NetworkFiles(run_dir)
         self._held = held = HeldPorts(keeper, run_dir)
         self._clients = clients = ClientFilter(dataplane, run_dir, keeper)
-        clients.load(has_networks=bool(files.networks()))
+        clients.load()
         ports = HostPorts(dataplane, balancer, held)
         self._mesh = mesh = RoutingMesh(
             dataplane,

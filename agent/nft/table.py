@@ -40,8 +40,6 @@ class Table:
         timeout_policies: the definition of each named conntrack timeout policy.
         user_chain: a chain for the user's own rules. In a table that has one, other additions stay
             as well.
-        obsolete: a regex for the ``KIND NAME`` of objects from earlier releases, which are deleted
-            from a table with a user chain.
         is_guard: whether the table restricts traffic that other tables in its namespace let in.
             These are never restored without it.
     """
@@ -54,7 +52,6 @@ class Table:
     counters: tuple[str, ...] = ()
     timeout_policies: Mapping[str, str] = field(default_factory=dict, hash=False)
     user_chain: str = ""
-    obsolete: str = ""
     is_guard: bool = False
 
 

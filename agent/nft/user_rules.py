@@ -58,7 +58,7 @@ class UserRules:
         except LibraryCrashError:  # The table has rules of a newer nft, so it was not wiped.
             nft.run("\n".join([*first, *replace_commands(table, elements)]))
             return
-        commands = [*replace_commands(table, elements), *_delete_obsolete(table, present)]
+        commands = replace_commands(table, elements)
         saved = _parse(self._read(table.name)) if _is_wiped(table, present) else []
         intact = {(obj.kind, obj.name) for obj in present if obj.kind != "chain" or obj.has_rules}
         lost = [obj for obj in saved if (obj.kind, obj.name) not in intact]
@@ -156,12 +156,3 @@ def _is_users(table: Table, obj: _Object) -> bool:
         return obj.has_rules
     own_names = table.chains if obj.kind == "chain" else table.sets
     return obj.name not in own_names
-
-
-def _delete_obsolete(table: Table, present: list[_Object]) -> list[str]:
-    obsolete = [obj for obj in present if re.fullmatch(table.obsolete, f"{obj.kind} {obj.name}")]
-    chains = [f"chain {table.name} {obj.name}" for obj in obsolete if obj.kind == "chain"]
-    commands = [f"flush {chain}" for chain in chains]
-    commands += [f"delete set {table.name} {obj.name}" for obj in obsolete if obj.kind != "chain"]
-    commands += [f"delete {chain}" for chain in chains]
-    return commands

@@ -32,6 +32,5 @@ address. The ingress router picks a task, and tunnels the packet to the task's n
 client's address intact. The router there marks the connection, so that replies return through the
 first node.
 
-``compat_connections`` preserves connections through an upgrade from 0.3. See also
-``docs/networking/ports.md``.
+See also ``docs/networking/ports.md``.
 """

@@ -80,14 +80,10 @@ class ClientFilter:
         self._restored = asyncio.Event()
         self._lock = asyncio.Lock()
 
-    def load(self, *, has_networks: bool) -> None:
-        """Load the ports and allowlists that were saved before the agent restarted.
-
-        Compatibility with 0.3 and earlier: these agents saved networks but no ports, and had no
-        allowlists. Their ports stay open without waiting for the managers.
-        """
+    def load(self) -> None:
+        """Load the ports and allowlists that were saved before the agent restarted."""
         if not self.directory.load():
-            self.directory.is_required = not has_networks or self._script.exists()
+            self.directory.is_required = True
             self.directory.save()
         # The previous agent's rules may keep these ports open even if the mesh is not restored.
         for service_id, ports in self.directory.services.items():
@@ -201,8 +197,7 @@ class ClientFilter:
 
     def _ended(self, reason: SwarmError) -> None:
         self._is_current.set(False)
-        # Compatibility with 0.3 and earlier: these managers, like Docker's, have no allowlists.
-        if isinstance(reason, UnimplementedError):
+        if isinstance(reason, UnimplementedError):  # Docker's managers have no allowlists.
             self._refresh(self.directory.update(pb.WatchPortsResponse(complete=True), self._mesh))
             self.directory.is_required = False
             self.directory.save()

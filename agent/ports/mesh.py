@@ -29,10 +29,9 @@ from agent.linux import conntrack
 from agent.nft import Elements
 from agent.nft.writer import TableWriter
 from agent.places import HOST
-from agent.ports import compat_connections, mesh_links, mesh_rules
+from agent.ports import mesh_links, mesh_rules
 from agent.ports.allowlist_filter import ClientFilter
 from agent.ports.claims import Port
-from agent.ports.compat_connections import EarlierConnections
 from agent.ports.held_ports import HeldPorts
 from agent.ports.host_listeners import INTERVAL, POLL
 from agent.ports.mesh_members import BATCH, NODES, MeshMembers
@@ -82,7 +81,6 @@ class _Ingress:
         has_egress_hook: whether the kernel has the nftables egress hook.
         connected: the version of the network for which the host is linked to the router.
         nodes: the other nodes that are configured in the router.
-        earlier: connections that began under an earlier release.
     """
 
     addresses: tuple[IPv4Interface | IPv6Interface, ...]
@@ -93,7 +91,6 @@ class _Ingress:
     has_egress_hook: bool = False
     connected: OverlayNetwork | None = None
     nodes: frozenset[MeshNode] = frozenset()
-    earlier: EarlierConnections = field(default_factory=EarlierConnections)
 
     @property
     def network(self) -> OverlayNetwork:
@@ -370,22 +367,9 @@ class RoutingMesh:
         return is_new
 
     async def _update_host_table(self, ingress: _Ingress) -> None:
-        earlier = ingress.earlier
-        if ingress.connected is ingress.members.network and earlier.exist is False:
-            return
-        subnets = ingress.subnets
-        table = mesh_rules.host_table(subnets)
-        elements: Elements = {}
-        # Compatibility with 0.3 and earlier: keep the connections that began before the upgrade.
-        if earlier.exist is not False:
-            addresses = frozenset(ingress.members.task_addresses)
-            now = asyncio.get_running_loop().time()
-            await self._dataplane.run_in(HOST, lambda _: earlier.update(subnets, addresses, now))
-            if earlier.exist:
-                table, elements = compat_connections.with_marks(table, subnets, addresses)
-            else:
-                ingress.connected = None  # Reconnect without the old connections' routes.
-        await self._dataplane.tables(TableWriter.put, HOST, table, elements)
+        if ingress.connected is not ingress.members.network:
+            table = mesh_rules.host_table(ingress.subnets)
+            await self._dataplane.tables(TableWriter.put, HOST, table, {})
 
     async def _update_nodes(self, ingress: _Ingress, nodes: frozenset[MeshNode]) -> None:
         """Record the current nodes, and delete the flows that came through departed ones.
@@ -411,11 +395,10 @@ class RoutingMesh:
         mtu = network.mtu or 1450
         router = str(self._routers / names.router_name(network.id))
         versions = sorted({subnet.version for subnet in ingress.subnets})
-        earlier = compat_connections.host_objects(ingress.subnets) if ingress.earlier.exist else ()
         await self._dataplane.connect_mesh(
             network.id,
             ingress.addresses[0].ip,
-            (*mesh_links.host_end(ingress.subnets, mtu, router), *earlier),
+            mesh_links.host_end(ingress.subnets, mtu, router),
             mesh_links.router_end(ingress.devices, mtu, versions, nodes),
         )
         await self._dataplane.change_vips(network.id, [own.ip for own in ingress.addresses], ())

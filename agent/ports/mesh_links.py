@@ -10,7 +10,6 @@ The router has routes into the overlay for replies that leave through another no
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address, ip_interface, ip_network
 from typing import Final
@@ -68,10 +67,14 @@ def host_end(subnets: Collection[IPNetwork], mtu: int, router: str) -> Iterator[
         yield Sysctl(ifname=device, path=f"net/ipv4/conf/{device}/{name}", value=value)
     for version in sorted({subnet.version for subnet in subnets}):
         yield Address(ifname=device, address=_HOST[version])
-        to_mesh = route_to_router(host_network(MESH_ADDRESSES[version]), RT_TABLE_LOCAL)
-        # Compatibility with 0.3 and earlier: they keep a route with this protocol, so connections
-        # survive a downgrade.
-        yield replace(to_mesh, protocol=ROUTE_PROTOCOL)
+        yield Route(
+            target=host_network(MESH_ADDRESSES[version]),
+            kind="unicast",
+            via=_ROUTER[version].ip,
+            ifname=device,
+            table=RT_TABLE_LOCAL,
+            protocol=ROUTE_PROTOCOL,
+        )
         if version == 6:
             yield Sysctl(ifname=device, path=f"net/ipv6/conf/{device}/disable_ipv6", value="0")
             # This address and route are for clients on ::1.
@@ -80,11 +83,6 @@ def host_end(subnets: Collection[IPNetwork], mtu: int, router: str) -> Iterator[
             )
             loopback = host_network(LOOPBACK[6])
             yield _route(target=loopback, kind="local", ifname=device, table=RT_TABLE_LOCAL)
-
-
-def route_to_router(target: IPNetwork, table: int) -> Route:
-    """Return a route from the host to ``target`` through the ingress router."""
-    return _route(target=target, via=_ROUTER[target.version].ip, ifname=MESH_DEVICE, table=table)
 
 
 def router_end(

@@ -80,10 +80,6 @@ class MeshMembers:
         self._outdated_addresses = set(endpoints.addresses())
         self._outdated_keys = dict.fromkeys(endpoints.rows)
 
-    @property
-    def task_addresses(self) -> Collection[IPAddress]:
-        return self._keys.keys()
-
     def task_changed(self, key: str) -> None:
         """Note that a row of the endpoint table has changed."""
         self._outdated_keys[key] = None

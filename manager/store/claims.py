@@ -32,7 +32,7 @@ from swarm.model import (
 )
 
 MIN_VNI = 2
-"""Lowest VNI that a user can choose. Nodes answer path probes on VNI 1."""
+"""Lowest VNI that a user can choose. The host's own tunnels often have VNI 1."""
 FIRST_AUTOMATIC_VNI = 4096
 MAX_VNIS = 256
 """Maximum number of VNIs per network."""

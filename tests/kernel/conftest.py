@@ -42,13 +42,6 @@ LAST = (
     "test_encrypted_ingress",
 )
 """These start gRPC's threads in pytest, which the other tests fork."""
-RELEASES = {
-    "release_0_12": releases.V0_12,
-    "release_0_11": releases.V0_11,
-    "release_without_encrypted_cache": releases.V0_7,
-    "release_without_esp_in_udp": releases.V0_3,
-}
-"""The commit that each fixture provides. Building a release in the guest would take minutes."""
 
 
 class Guest(NamedTuple):
@@ -66,7 +59,7 @@ class GuestItem(pytest.Item):
     """A test function that runs in the guest, with all its parameters."""
 
     line = 0
-    commits: tuple[str, ...] = ()
+    needs_last_release = False
     guest = Guest()
 
     def runtest(self) -> None:
@@ -108,8 +101,7 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: Any) -> Any:
     )
     if item.guest != Guest():  # A second worker runs these beside the main guest.
         item.add_marker(pytest.mark.xdist_group("other-guests"))
-    fixtures = inspect.signature(obj).parameters
-    item.commits = tuple(RELEASES[fixture] for fixture in fixtures if fixture in RELEASES)
+    item.needs_last_release = "last_release" in inspect.signature(obj).parameters
     item.add_marker(pytest.mark.kernel)
     item.add_marker(pytest.mark.long)
     marks = (*getattr(obj, "pytestmark", ()), *collector.iter_markers())
@@ -135,8 +127,8 @@ def _boot(session: pytest.Session, guest: Guest) -> Results:
     items.sort(key=lambda item: (item.path.stem in LAST, item.path, item.line))
     factory: Any = session.config._tmp_path_factory  # type: ignore[attr-defined]  # public as a fixture
     share = factory.mktemp("guest")
-    for commit in set().union(*(item.commits for item in items)):
-        source = releases.Release.extract(commit, share / commit).source
+    if any(item.needs_last_release for item in items):  # Building it in the guest takes minutes.
+        source = releases.Release.extract(releases.LAST, share / releases.LAST).source
         compileall.compile_dir(source, quiet=2)
         shutil.make_archive(str(source), "tar", source)
     result = machine.run(
@@ -306,29 +298,8 @@ def network() -> Any:
 
 
 @pytest.fixture
-def release_0_12(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
-    """Release 0.12.0, the last one that encrypts in the host's namespace."""
-    return _unpack(releases.V0_12, tmp_path_factory.mktemp("release"))
-
-
-@pytest.fixture
-def release_0_11(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
-    """Release 0.11.0, through which encrypted networks go back to a release before 0.8.0."""
-    return _unpack(releases.V0_11, tmp_path_factory.mktemp("release"))
-
-
-@pytest.fixture
-def release_without_encrypted_cache(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
-    """Release 0.7.0, the last one whose fast path leaves out encrypted networks."""
-    return _unpack(releases.V0_7, tmp_path_factory.mktemp("release"))
-
-
-@pytest.fixture
-def release_without_esp_in_udp(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
-    """Release 0.3.0, the last one that has only Docker's format."""
-    return _unpack(releases.V0_3, tmp_path_factory.mktemp("release"))
-
-
-def _unpack(commit: str, source: Path) -> releases.Release:
-    subprocess.run(["tar", "-xf", f"/run/out/{commit}.tar", "-C", source], check=True)
-    return releases.Release(commit, source)
+def last_release(tmp_path_factory: pytest.TempPathFactory) -> releases.Release:
+    """The previous release, which the host has built."""
+    source = tmp_path_factory.mktemp("release")
+    subprocess.run(["tar", "-xf", f"/run/out/{releases.LAST}.tar", "-C", source], check=True)
+    return releases.Release(releases.LAST, source)

@@ -70,7 +70,7 @@ class EncryptedLab:
         return result.stdout
 
     def ipsec_netns(self, host):
-        """Return the namespace with a host's IPsec. Docker and earlier releases use the host's."""
+        """Return the namespace with a host's IPsec. Docker uses the host's."""
         own = self.lab.state.run_dir(host) / "netns/ipsec"
         return own if netns_exists(own) else self.lab.state.netns(host)
 

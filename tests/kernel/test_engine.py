@@ -22,7 +22,7 @@ from support.lab.cluster import Cluster
 from support.lab.services import Service, make, process, scheduler
 from support.namespaces.conversations import Conversation
 
-from agent.dataplane.kernel.path_probe import PROBE_VNIS
+from agent.dataplane.plan.probe_packet import PROBE_VNI
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2, types_pb2
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
 from swarm.errors import NotFoundError
@@ -240,7 +240,7 @@ def both_ways(sides: Sides, us: str, them: str, name: str) -> None:
             assert talk.bypasses(map(str, sides.lab.state.run_dir(us).glob("netns/*")))
     show(f"{name}: {capture.counts}")
     assert capture.counts.esp > 8
-    assert set(capture.counts.vxlan) <= PROBE_VNIS, "only path probes are not encrypted"
+    assert set(capture.counts.vxlan) <= {PROBE_VNI}, "only path probes are not encrypted"
     assert not capture.counts.fragments
     assert len(capture.counts.spis) == 2, "one association each way"
 
@@ -271,7 +271,7 @@ def test_encrypted_with_an_engine_in_our_cluster(ours: Sides) -> None:
                 what=lambda: f"still under {capture.counts.spis}",
             )
             show(f"{keys} keys used: {len(capture.counts.spis)} associations")
-    assert set(capture.counts.vxlan) <= PROBE_VNIS, "only path probes are not encrypted"
+    assert set(capture.counts.vxlan) <= {PROBE_VNI}, "only path probes are not encrypted"
 
 
 @pytest.mark.release

@@ -22,7 +22,6 @@ from support.docker.mixed import engines_in, require_engine
 from support.lab import failover, releases
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
-from support.manual import example
 from support.namespaces import packets
 from support.waiting import eventually
 
@@ -34,7 +33,6 @@ from swarmctl.lab.state import Nat
 pytestmark = pytest.mark.timeout(1200)
 
 PAIR = ("m1", "w1")
-LEFT_ON_HOST = "ip xfrm state; ip xfrm policy; ss -Huan 'sport >= 61400'"
 
 
 @pytest.fixture
@@ -264,13 +262,18 @@ def reboot(lab, host):
 
 
 @pytest.mark.release
-def test_a_cluster_with_an_engine_upgrades_and_goes_back(
-    lab, release_without_esp_in_udp, release_0_11, release_0_12, tmp_path
-):
+def test_a_cluster_with_an_engine_leaves_dockers_format_and_goes_back(lab, tmp_path):
+    def set_format(host, *, in_udp):
+        releases.stop(lab, host)
+        lab.state.config(host).write_text(f"esp-in-udp = {str(in_udp).lower()}\n")
+        lab.start(host)
+        lab.await_ready("m1", len(lab.state.hosts))
+
     require_engine()
     prepare_kernel()
-    with release_without_esp_in_udp.daemons():
-        lab.build(PAIR)
+    lab.build(PAIR)
+    for host in PAIR:
+        set_format(host, in_udp=False)
     site = EncryptedLab(lab)
     with engines_in(lab, ("d1",), tmp_path) as engines, site.capture("m1"):
         join_engine(site, engines["d1"])
@@ -282,8 +285,8 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(
         with site.without_loss(), site.connections(("w1", "m1"), ("d1", "m1")) as use_them:
             for host in PAIR:
                 site.await_format(*PAIR, in_udp=False)
-                show(f"upgrading {host}")
-                releases.upgrade(lab, host)
+                show(f"switching {host}")
+                set_format(host, in_udp=True)
                 eventually(lambda host=host: site.mtu(host), 1408, seconds=SECONDS)
                 use_them()
             site.await_format(*PAIR, in_udp=True)
@@ -292,8 +295,7 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(
         site.transfer("d1", "w1")
         exhaust_dockers_format(site)
         show("going back")
-        restore(site, "w1", release_0_12)
-        go_back(site, "w1", release_without_esp_in_udp, through=release_0_11)
+        set_format("w1", in_udp=False)
         site.await_format(*PAIR, in_udp=False)
         site.await_connection()
         site.transfer()
@@ -303,82 +305,21 @@ def test_a_cluster_with_an_engine_upgrades_and_goes_back(
 
 
 @pytest.mark.release
-def test_release_0_12_is_upgraded_without_loss_and_restored(lab, release_0_12):
-    with release_0_12.daemons():
+def test_the_last_release_is_upgraded_and_restored_without_loss(lab, last_release):
+    """Each combination of releases negotiates new keys."""
+    with last_release.daemons():
         lab.build(PAIR)
     site = connect(lab)
-    with site.connections(PAIR) as use_connection:
-        with site.without_loss():
-            for host in PAIR:
-                releases.upgrade(lab, host)
-                lab.await_ready("m1", 2)
-                site.rotate_keys()
-                use_connection()
-                eventually(partial(site.sh, host, LEFT_ON_HOST), "", seconds=SECONDS)
-        restore(site, "w1", release_0_12)
-        site.rotate_keys()
-        use_connection()
-
-
-@pytest.mark.release
-def test_a_mixed_cluster_keeps_its_traffic_through_the_upgrade(
-    lab, release_without_encrypted_cache, release_0_11, release_0_12
-):
-    """Each combination of releases negotiates new keys, also after a downgrade.
-
-    Release 0.7.0 caches no encrypted connection, and its routers do so only once the operator asks.
-    """
-
-    def fast_path(host):
-        with lab.client(host) as client:
-            return client.info().fast_path
-
-    with release_without_encrypted_cache.daemons():
-        lab.build(PAIR)
-    site = connect(lab)
+    steps = [partial(releases.upgrade, lab, host) for host in PAIR]
+    steps.append(partial(releases.downgrade, lab, "w1", last_release))
     with site.connections(PAIR) as use_connection, site.talk() as talk:
-        with site.without_loss():
-            for host in PAIR:
-                releases.upgrade(lab, host)
+        for step in steps:
+            with site.without_loss(), chatting(talk):
+                step()
                 lab.await_ready("m1", 2)
                 site.rotate_keys()
                 use_connection()
-        eventually(partial(fast_path, "w1"), lambda text: "--no-fast-path" in text, seconds=SECONDS)
-        for is_on in (False, True):
-            releases.stop(lab, "w1")
-            lab.state.config("w1").write_text(f"fast-path = {str(is_on).lower()}\n")
-            lab.start("w1")
-            eventually(partial(fast_path, "w1"), bool, seconds=SECONDS)
-        lab.await_ready("m1", 2)
-        assert site.is_cached(talk, "w1")
-        restore(site, "w1", release_0_12)
-        with site.without_loss(), chatting(talk):
-            go_back(site, "w1", release_without_encrypted_cache, through=release_0_11)
-            lab.await_ready("m1", 2)
-            site.rotate_keys()
-            use_connection()
-        assert not site.is_cached(talk, "w1", attempts=3)
-        assert fast_path("w1") == "on"
-        with site.without_loss():
-            releases.upgrade(lab, "w1")
-            lab.await_ready("m1", 2)
-            use_connection()
-
-
-def restore(site, host, release):
-    """Downgrade to 0.12.0, as the changelog prescribes."""
-    releases.downgrade(site.lab, host, release)
-    site.sh(host, example("remove-esp-tables"))
-    site.lab.await_ready("m1", len(site.lab.state.hosts))
-    site.await_connection()
-    assert site.ipsec_netns(host) == site.lab.state.netns(host)
-
-
-def go_back(site, host, release, *, through):
-    """Downgrade from 0.12.0 to a release before 0.8.0 in two steps, as the changelog prescribes."""
-    releases.downgrade(site.lab, host, through)
-    eventually(lambda: "set secured" in site.sh(host, "nft list sets"), False, seconds=SECONDS)
-    releases.downgrade(site.lab, host, release)
+            assert site.is_cached(talk, "w1")
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from typing import Final
 
 from agent.dataplane.drivers import nftrace
 from agent.dataplane.drivers.trace_table import TraceTable
-from agent.dataplane.names import ESP_TABLE, TUNNEL_TABLE, UPGRADE_TABLE
+from agent.dataplane.names import ESP_TABLE, TUNNEL_TABLE
 from agent.dataplane.plan.matches import any_vni
 from agent.dataplane.plan.probe_packet import PROBE_VNI
 from swarm.reports.packets import Hook
@@ -53,8 +53,8 @@ def read(table: TraceTable, peers: Collection[IPAddress]) -> Trace:
             continue  # The doctor may be following its test packets at the same time.
         if source in peers:
             trace.seen.add(source)
-        if not event.is_drop or event.table in {ESP_TABLE, UPGRADE_TABLE}:
-            continue  # Those tables drop each packet after they have passed a copy on.
+        if not event.is_drop or event.table == ESP_TABLE:
+            continue  # That table drops each packet after it has passed a copy on.
         if source in peers or destination in peers:
             peer = source if source in peers else destination
             trace.drops.setdefault(peer, set()).add(nftrace.describe(table.nft, event))

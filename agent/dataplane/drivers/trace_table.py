@@ -90,8 +90,7 @@ class TraceTable:
 def remove_leftovers(nft: Nftables) -> None:
     """Remove the tables without an owner that a killed daemon has left in a namespace."""
     for _, name in nft.tables():
-        # Compatibility with 0.12 and earlier: they trace tunnels with a table of their own.
-        if name.startswith(WATCH_TABLE) or name == "overswarm-trace":
+        if name.startswith(WATCH_TABLE):
             _delete(nft, name)
 
 

@@ -13,7 +13,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 
-from agent.dataplane.host.compat_ipsec import HostIpsec
 from agent.dataplane.host.ipsec_namespace import IpsecNamespace
 from agent.dataplane.kernel.ipsec_errors import RecentErrors
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
@@ -60,7 +59,6 @@ class Encryption:
 
     Attributes:
         namespace: that namespace.
-        on_host: what an agent of an earlier release has left on the host.
         wake: called when the ESP socket or ``due`` may have changed.
         exhausted_key: the Lamport time of the current key, if a link has nearly exhausted it.
     """
@@ -75,7 +73,6 @@ class Encryption:
         self._keyring: IpsecKeyring | None = None
         self._supported = False
         self.namespace = IpsecNamespace(settings, runner)
-        self.on_host = HostIpsec(settings, runner)
         self._state: dict[Key, KernelObject] = {}
         # The previous agent's objects stay until take_over, because its devices may be sending.
         self._inherited: frozenset[Key] | None = None
@@ -98,9 +95,8 @@ class Encryption:
         if not networks:
             return {}
         objects = self.namespace.host_objects()
-        if not self.on_host.exists:  # Otherwise, the host encrypts what has no policy here.
-            # The host would drop these packets anyway, but this way they are counted.
-            objects |= keyed([ipsec_keys.block_policy(self._settings.port, self._version)])
+        # The host would drop these packets anyway, but this way they are counted.
+        objects |= keyed([ipsec_keys.block_policy(self._settings.port, self._version)])
         collisions: list[str] = []
         for peer in sorted(peers, key=lambda ip: ip.packed):
             for item in self._objects_for(peer):
@@ -121,8 +117,8 @@ class Encryption:
     def _peers(self, networks: Iterable[WantedNetwork]) -> dict[IPAddress, bool]:
         """Return whether to use ESP in UDP with each peer on the encrypted ones of ``networks``.
 
-        A host's records can disagree after an upgrade or downgrade. Records from a live agent win,
-        because they are sorted last.
+        A host's records can disagree after it has changed that setting, or has replaced Docker
+        Swarm. Records from a live agent win, because they are sorted last.
         """
         formats = peer_formats(*(network for network in networks if network.requested.encrypted))
         return {peer: in_udp and self._settings.esp_in_udp for _, in_udp, peer in sorted(formats)}
@@ -140,8 +136,7 @@ class Encryption:
             elif isinstance(item, SecurityAssociation) and local in {item.source, item.destination}:
                 existing[item.destination if item.outbound else item.source].append(item)
         for peer in peers - self._links.keys():
-            found = existing[peer] or self.on_host.docker_format(peer)
-            link = Link(self._settings, peer, found, os.urandom, self.on_host.sending(peer))
+            link = Link(self._settings, peer, existing[peer], os.urandom)
             self._links[peer] = link
             link.follow(self._keyring, self._state)
 
@@ -152,7 +147,7 @@ class Encryption:
                 yield ipsec_rules.inbound_spi(self._version, item.spi)
 
     def _ipsec_objects(self, peer: IPAddress) -> Iterable[KernelObject]:
-        if self._keyring is None or self.on_host.is_moving:
+        if self._keyring is None:
             return ()
         if peer in self._links:
             return self._links[peer].objects(self._keyring)
@@ -199,7 +194,7 @@ class Encryption:
         if self.namespace.wiring is None:
             if self._inherited is None:  # This lets reduce() clean up after a failure.
                 self._observe()
-            self.namespace.set_up(accepts_plain=self.on_host.exists)
+            self.namespace.set_up()
             self._observe()
             self.wake()
 
@@ -264,35 +259,6 @@ class Encryption:
         """Allow the previous agent's objects to be removed, now that all networks are known."""
         self._observe()
         self._inherited = frozenset()
-        self.on_host.search()
-        self.on_host.is_moving = self.on_host.exists
-
-    def move_devices(self) -> None:
-        """Begin to replace an earlier release's IPsec, once all networks are loaded."""
-        try:
-            if self.on_host.exists and self.namespace.wiring is not None:
-                self.on_host.move_devices(self._networks.values(), self.namespace.wiring)
-        finally:
-            self.on_host.is_moving = False
-            self.wake()
-
-    def _finish_upgrade(self) -> None:
-        """Remove an earlier release's IPsec from the host, unless a peer still depends on it."""
-        if not self.on_host.exists:
-            return
-        is_open = self.namespace.wiring is not None
-        pending = (peer for peer, link in self._links.items() if link.due != math.inf)
-        if is_open and (self._keyring is None or any(map(self._is_served_by_host, pending))):
-            return
-        if not self.on_host.has_devices():
-            self.on_host.remove()
-            self.wake()
-            if is_open:
-                self.namespace.set_up(accepts_plain=False)
-                self.reduce()
-
-    def _is_served_by_host(self, peer: IPAddress) -> bool:
-        return self._keyring is not None and self.on_host.serves(peer, self._keyring)
 
     def _observe(self) -> None:
         self._state = self._runner.kernel.observe(ENCRYPTION, self.namespace.host_objects())
@@ -352,7 +318,6 @@ class Encryption:
                 with self._applying(peer):
                     outgoing = link.poll(ring, now)
                 yield from outgoing
-        self._finish_upgrade()
 
     @contextlib.contextmanager
     def _applying(self, peer: IPAddress) -> Iterator[dict[Key, KernelObject]]:
@@ -373,8 +338,6 @@ class Encryption:
         formats = dict.fromkeys(self._peers(self._networks.values()), default)
         for peer in formats.keys() & self._links.keys():
             formats[peer] = self._links[peer].format
-            if formats[peer] is Format.PENDING and self._is_served_by_host(peer):
-                formats[peer] = Format.UDP
         return formats
 
     # --- check and removal -------------------------------------------------------------------
@@ -383,12 +346,9 @@ class Encryption:
         """Compare the kernel with the wanted state, and repair it."""
         if self._keyring is not None:
             self._set_keyring(self._keyring.expired(now))
-        if self.on_host.exists:
-            self.on_host.search()
-            self._finish_upgrade()
         result = CheckResult()
         if self.namespace.wiring is not None:
-            result = CheckResult(drift=self.namespace.set_up(accepts_plain=self.on_host.exists))
+            result = CheckResult(drift=self.namespace.set_up())
         self._observe()
         wanted = self._objects_to_keep()
         result += self._runner.repair(ENCRYPTION, wanted, self._state, create_first=True)
@@ -442,5 +402,3 @@ class Encryption:
         self.take_over()
         self._links.clear()
         self._change({})
-        self.on_host.remove()
-        self.on_host.is_moving = False

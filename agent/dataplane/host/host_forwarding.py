@@ -13,14 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
-from pathlib import Path
 
 import structlog
 
 from agent.dataplane.drivers import firewalld, iptables
-from agent.dataplane.host import compat_forwarding
 from agent.dataplane.host.bridge_isolation import BridgeIsolation
-from agent.dataplane.host.compat_forwarding import InheritedClosure
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.names import FORWARD_TABLE, HOST_SCOPE
 from agent.dataplane.plan import firewall
@@ -45,13 +42,11 @@ log = structlog.get_logger(component="agent.dataplane")
 class ForwardingControl:
     """Switches the host's forwarding on and off."""
 
-    def __init__(self, runner: PlanRunner, run_dir: Path | None = None) -> None:
+    def __init__(self, runner: PlanRunner) -> None:
         self._runner = runner
-        self._run_dir = run_dir
         self.isolation = BridgeIsolation(runner)
         self._versions: frozenset[int] = frozenset()
         self._shared: set[int] = set()  # IP versions for which others have turned forwarding on
-        self._inherited = InheritedClosure()
         self._bridges: frozenset[str] | None = None  # the host's own, if the table lists them
 
     def enable(self, versions: Collection[int]) -> None:
@@ -64,8 +59,6 @@ class ForwardingControl:
             return
         kernel = self._runner.kernel
         before = self._versions
-        if not self._versions:
-            self._recall()
         self._versions |= frozenset(versions)
         wanted = self.objects()
         own, others = _split(wanted)
@@ -84,25 +77,16 @@ class ForwardingControl:
         kernel = self._runner.kernel
         if kernel.needs_forwarding():
             return
-        self._recall()
         self._versions = frozenset({4, 6})  # an earlier agent may have enabled both
         wanted = self.objects()
         # Even if the kernel refuses below, the next `enable` must start again.
         self._versions = frozenset()
         self._bridges = None
         observed = kernel.observe(FORWARDING, wanted)
-        inherited = self._inherited
-        is_needed = inherited.versions and kernel.bridges().difference(inherited.bridges)
-        if is_needed:
-            _, in_other_firewalls = _split(observed)
-            removed: list[KernelObject] = list(in_other_firewalls.values())
-        else:
-            removed = [item for item in observed.values() if not isinstance(item, HostForwarding)]
-            removed += [HostForwarding(version=version) for version in self._closed()]
+        removed = [item for item in observed.values() if not isinstance(item, HostForwarding)]
+        removed += [HostForwarding(version=version) for version in self._closed()]
         failures = self.isolation.update(is_needed=False).failures
         self._runner.apply(FORWARDING, {}, keyed(removed))
-        if inherited.versions and not is_needed:
-            compat_forwarding.forget(self._run_dir)
         if failures:
             log.warning("isolation.not_removed", reason=failures[0])
 
@@ -136,34 +120,24 @@ class ForwardingControl:
         problems = []
         for version in sorted(firewall.dropping_versions(listing or [])):
             setting = SYSCTLS[version].replace("/", ".")
-            apply = "reboot" if version in self._inherited.versions else "run 'sysctl --system'"
             problem = Problem(
                 text=f"forwarding is on only for containers, so the table {FORWARD_TABLE} has"
                 f" dropped other IPv{version} packets",
-                remedy=f"if this host should route, set {setting}=1 in /etc/sysctl.d, and {apply}",
+                remedy=f"if this host should route, set {setting}=1 in /etc/sysctl.d, and run"
+                " 'sysctl --system'",
             )
             problems.append(problem)
         return tuple(problems)
-
-    def _recall(self) -> None:
-        observed = self._runner.kernel.observe(FORWARDING, {})
-        self._inherited = compat_forwarding.recall(observed, self._run_dir)
-        versions = self._inherited.versions
-        if versions and not any(map(self._runner.kernel.forwards_for_others, versions)):
-            self._inherited = InheritedClosure()  # The table is from a saved ruleset.
-            compat_forwarding.forget(self._run_dir)
 
     def _closed(self) -> set[int]:
         """Return the IP versions that the host forwards, or is about to, only for the agent."""
         kernel = self._runner.kernel
         self._shared = set(filter(kernel.forwards_for_others, SYSCTLS))
         forwarded = {*self._versions, *filter(kernel.forwards, SYSCTLS)}
-        return (forwarded - self._shared).union(self._inherited.versions)
+        return forwarded - self._shared
 
     def _own_bridges(self) -> frozenset[str]:
         """Return the bridges that lead to other hosts, and that a rule can name."""
-        if self._inherited.versions:
-            return frozenset(self._inherited.bridges)
         bridges = self._runner.kernel.bridges()
         return frozenset(name for name in bridges if not (is_guest_interface(name) or '"' in name))
 
@@ -175,8 +149,7 @@ class ForwardingControl:
         ]
         self._bridges = self._own_bridges() if closed else None
         if self._bridges is not None:
-            inherited = self._inherited.versions
-            wanted.append(firewall.closed_table(closed, self._bridges, inherited=inherited))
+            wanted.append(firewall.closed_table(closed, self._bridges))
             wanted += map(firewall.own_bridge, self._bridges)
         is_ambiguous = self._runner.kernel.shares_outbound_prefix()
         matches = iptables.EXACT_MATCHES if is_ambiguous else iptables.MATCHES

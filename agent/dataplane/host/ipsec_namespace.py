@@ -32,7 +32,7 @@ class IpsecNamespace:
         self.socket: socket.socket | None = None
         self.serial = 0
 
-    def set_up(self, *, accepts_plain: bool) -> int:
+    def set_up(self) -> int:
         """Create or repair it, and return the number of changes."""
         kernel = self._runner.kernel
         underlay = kernel.underlay()
@@ -50,7 +50,7 @@ class IpsecNamespace:
             can_log=kernel.can_log_packets(),
             source_routed=source_routed,
         )
-        self._wanted = keyed(ipsec_rules.namespace_objects(wiring, accepts_plain=accepts_plain))
+        self._wanted = keyed(ipsec_rules.namespace_objects(wiring))
         operations, _ = self.differences()
         self._runner.execute(IPSEC_SCOPE, operations)
         if self.wiring is None:

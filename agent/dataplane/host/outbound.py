@@ -64,12 +64,6 @@ _PREFIX: Final = {4: 32, 6: 64}
 IPv6 addresses never get a route to their prefix.
 """
 
-_SHARED_MAC: Final = names.router_mac("exit")
-"""Compatibility with 0.9 and earlier: the MAC that they give to the host's end of every link.
-
-Such a link keeps it, because its container has it in its neighbour table.
-"""
-
 
 class _AddressPair(NamedTuple):
     """The addresses of both ends of an outbound interface, in one IP version."""
@@ -106,7 +100,6 @@ class OutboundAccess:
         # By endpoint and IP version. An interface keeps its addresses, across restarts and changes
         # of the pool.
         self._pairs: dict[str, dict[int, _AddressPair]] = {}
-        self._with_shared_mac: set[str] = set()  # endpoint IDs
         self._owners: dict[object, str] = {}  # endpoint IDs, by interface name and by address
         self._by_netns: dict[str, str] = {}  # endpoint IDs
 
@@ -141,7 +134,6 @@ class OutboundAccess:
         except SwarmError:
             self._register(endpoint, pairs)
             raise
-        self._with_shared_mac.discard(endpoint_id)
 
     def _remove(self) -> None:
         self._runner.kernel.remove_outbound_access()
@@ -166,7 +158,6 @@ class OutboundAccess:
         self._owners.clear()
         self._by_netns.clear()
         self._pairs.clear()
-        self._with_shared_mac.clear()
         self.host_routes = self._runner.kernel.routes()
         observed = self._runner.kernel.observe(OUTBOUND, {}).values()
         owners = {}
@@ -174,8 +165,6 @@ class OutboundAccess:
         for item in observed:
             if isinstance(item, VethPort) and item.endpoint_id:
                 owners[item.ifname] = item.endpoint_id
-                if item.mac == _SHARED_MAC:
-                    self._with_shared_mac.add(item.endpoint_id)
             elif isinstance(item, Address):
                 address = item.address
                 if address.version == 4 or not address.is_link_local:
@@ -351,7 +340,6 @@ class OutboundAccess:
             next_hop = gateway if ip.version == 4 else names.ROUTER_LINK_LOCAL.ip
             routes.add((_DEFAULT_ROUTE[ip.version], next_hop))
             yield Address(ifname=name, address=ipaddress.ip_interface(gateway))
-        shares_mac = endpoint.id in self._with_shared_mac
         interface = ContainerInterface(
             ifname=name,
             netns=endpoint.netns,
@@ -364,7 +352,7 @@ class OutboundAccess:
             routes=frozenset(routes),
             metric=YIELDING_METRIC if endpoint.yields_route else 0,
             ipv6=len(addresses) > 1,
-            gateway_mac=_SHARED_MAC if shares_mac else names.outbound_host_mac(endpoint.id),
+            gateway_mac=names.outbound_host_mac(endpoint.id),
             # A restored default route would bypass the VPN of a task that has replaced it.
             is_managed=endpoint.netns not in unmanaged and not endpoint.may_route,
         )

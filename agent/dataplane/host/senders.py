@@ -15,7 +15,6 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from itertools import starmap
 
-from agent.dataplane.kernel.path_probe import PROBE_VNIS
 from agent.dataplane.kernel.runner import CheckResult, PlanRunner
 from agent.dataplane.model import DataplaneSettings, OverlayNetwork
 from agent.dataplane.names import TUNNEL_TABLE, router_name
@@ -30,6 +29,7 @@ from agent.dataplane.plan.objects import (
     SetElement,
     keyed,
 )
+from agent.dataplane.plan.probe_packet import PROBE_VNI
 from agent.dataplane.plan.wanted import WantedNetworks
 from swarm.errors import HostError, SwarmError
 from swarm.reports.problems import status_message
@@ -145,7 +145,7 @@ class Senders:
         self._change_rules()
 
     def _table(self) -> PlannedTable:
-        probes = PROBE_VNIS - {tunnel.vni for tunnel in self._foreign}
+        probes = {PROBE_VNI} - {tunnel.vni for tunnel in self._foreign}
         port = self._settings.port
         version = self._settings.vtep.version
         vnis = probes.union(*self._vnis.values())

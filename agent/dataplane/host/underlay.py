@@ -126,9 +126,9 @@ class Underlay:
         paths = (mtu for vtep, mtu in self.path_mtus.items() if vtep in vteps)
         return min([self.device_mtu(), *paths])
 
-    def open_probe_device(self, vni: int, others: Collection[IPAddress]) -> ProbeDevice | None:
-        """Return a device for probing all peers and ``others``, or None without an underlay."""
-        device = self._kernel.open_probe_device(vni)
+    def open_probe_device(self, others: Collection[IPAddress]) -> ProbeDevice | None:
+        """Return the device for probing all peers and ``others``, or None without an underlay."""
+        device = self._kernel.open_probe_device()
         self._examined = tuple(dict.fromkeys((*others, *self._examined)))[:MAX_EXAMINED]
         if device is not None:
             device.set_peers(self._networks.vteps().union(self._examined))

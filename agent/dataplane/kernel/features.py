@@ -264,5 +264,5 @@ def try_vxlan(settings: DataplaneSettings = _SETTINGS) -> None:
 def _rules() -> None:
     with rtnetlink.RouteSocket() as netlink:
         for version in ip_versions():
-            rule = rtnetlink.Rule(version=version, table=names.MESH_ROUTING_TABLE, priority=1)
+            rule = rtnetlink.Rule(version=version, table=names.IPSEC_ROUTING_TABLE, priority=1)
             netlink.request(rtnetlink.create_rule(rule))

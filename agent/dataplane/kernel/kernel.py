@@ -22,14 +22,12 @@ from agent.dataplane.drivers import (
     reservations,
 )
 from agent.dataplane.drivers.docker_isolation import DockerIsolation
-from agent.dataplane.kernel import compat_fast_path, executor, features, ipsec_errors, observer
+from agent.dataplane.kernel import executor, features, ipsec_errors, observer
 from agent.dataplane.kernel.path_probe import EncryptedSender, ProbeDevice
 from agent.dataplane.model import DataplaneSettings, VxlanCounters
 from agent.dataplane.mtu import ETHERNET_MTU
 from agent.dataplane.names import (
     DEVICE_GROUP,
-    ENCRYPTED_PREFIX,
-    ENCRYPTED_SOURCE_PORTS,
     ESP_PORT,
     HOST_SCOPE,
     IPSEC_DEVICE,
@@ -46,7 +44,6 @@ from agent.dataplane.names import (
 from agent.dataplane.plan import bridge_rules, multicast
 from agent.dataplane.plan.matches import IP
 from agent.dataplane.plan.objects import (
-    HOST_IPSEC,
     ChecksumOffload,
     KernelObject,
     Key,
@@ -60,7 +57,7 @@ from agent.dataplane.plan.objects import (
 )
 from agent.dataplane.plan.tunnel_rules import ForeignTunnel
 from agent.dataplane.watch.monitor import Monitor, Notifications, Topic
-from agent.fastpath import UPLINK, FastPath, Interfaces, IpsecEntrance, tracking
+from agent.fastpath import UPLINK, FastPath, Interfaces, IpsecEntrance, tc, tracking
 from agent.fastpath.underlay import is_ethernet
 from agent.linux import conntrack, ethtool, forwarding, privileges
 from agent.linux.netlink import NetlinkError
@@ -79,6 +76,8 @@ T = TypeVar("T")
 
 _MAX_CONTEXTS: Final = 64
 _DISABLED: Final = Problem(text=FAST_PATH_DISABLED)
+_FAST_PATH_MARKER: Final = "fast-path"
+"""Compatibility with 0.13: without this file, it keeps the fast path off after a downgrade."""
 
 
 def _multicast_dropped(nft: Nftables) -> int:
@@ -126,12 +125,10 @@ class RouterLinks(NamedTuple):
     Attributes:
         endpoint_ids: the endpoints that have a port.
         devices: the names of its VXLAN devices.
-        encrypted_on_host: those that release 0.12 or earlier has created for IPsec on the host.
     """
 
     endpoint_ids: set[str]
     devices: set[str]
-    encrypted_on_host: set[str]
 
 
 class Kernel:
@@ -150,7 +147,7 @@ class Kernel:
         self._host = own_netns()
         self._routers = NetnsDirectory(settings.run_dir / "netns")
         self._nftables: dict[str, Nftables] = {}
-        self._probe_devices: dict[int, ProbeDevice] = {}
+        self._probe_device: ProbeDevice | None = None
         self.encrypted_sender = EncryptedSender(settings)
         """Sends the probes of encrypted paths. Any thread may use it."""
         self.legacy_iptables: tuple[bytes, ...] = ()
@@ -165,7 +162,7 @@ class Kernel:
         self._start_fast_path(settings, on_adopted)
 
     def close(self) -> None:
-        """Close all descriptors and probe devices. Routers and rules are left in place."""
+        """Close all descriptors and the probe device. Routers and rules are left in place."""
         self._fast.close()
         self.close_probe_device()
         self.encrypted_sender.close()
@@ -210,7 +207,7 @@ class Kernel:
         self.monitor.expect(scope, wanted.values())
         with self._inside(scope):
             source = self._settings.source
-            return observer.observe(scope, wanted, self._nft(scope), source, self._ipsec_of(scope))
+            return observer.observe(scope, wanted, self._nft(scope), source, self._ipsec_netns)
 
     def observe_containers(self, router: str, wanted: ScopeState) -> dict[Key, KernelObject]:
         """Return the current state of the container interfaces in ``wanted``."""
@@ -226,7 +223,7 @@ class Kernel:
                     operations,
                     settings=self._settings,
                     host=self._host,
-                    ipsec_netns=self._ipsec_of(scope),
+                    ipsec_netns=self._ipsec_netns,
                     nft=self._nft(scope),
                     on_transaction=lambda: self.on_transaction(scope),
                 )
@@ -295,13 +292,9 @@ class Kernel:
             with self._inside(name), RouteSocket() as netlink:
                 self.monitor.watch(name)
                 links = netlink.links()
-        encrypted = {
-            link.name for link in links if link.source_ports[0] == ENCRYPTED_SOURCE_PORTS[0]
-        }
         return RouterLinks(
             endpoint_ids={link.alias for link in links if link.name.startswith(PORT_PREFIX)},
             devices={link.name for link in links if link.kind == "vxlan"},
-            encrypted_on_host={name for name in encrypted if not name.startswith(ENCRYPTED_PREFIX)},
         )
 
     def restore_router_file(self, name: str) -> bool:
@@ -319,8 +312,6 @@ class Kernel:
     def remove_router(self, name: str) -> None:
         """Remove a router with everything in it, if it exists."""
         self._fast.forget_router(name)
-        self._deferred.pop(name, None)
-        self._unsealed.forget(name)
         with contextlib.suppress(NotFoundError), self._inside(name), RouteSocket() as netlink:
             # Delete the devices first. The kernel destroys a namespace asynchronously, and the VNIs
             # would stay in use until then.
@@ -335,7 +326,7 @@ class Kernel:
     def remove_routers_directory(self) -> None:
         """Remove the directory of the router namespaces."""
         self._routers.remove_directory()
-        compat_fast_path.remove_markers(self._settings)
+        (self._settings.run_dir / _FAST_PATH_MARKER).unlink(missing_ok=True)
 
     def counters(self, router: str, devices: Iterable[str]) -> VxlanCounters:
         """Return the summed traffic counters of a router's devices."""
@@ -491,9 +482,10 @@ class Kernel:
         with self._inside(HOST_SCOPE):
             ipsec.check_support(self._settings)
 
-    def _ipsec_of(self, scope: str) -> int | None:
-        """Return a descriptor of the namespace that has a scope's IPsec objects, if it exists."""
-        return self._host if scope == HOST_IPSEC else self.monitor.namespaces.get(IPSEC_SCOPE)
+    @property
+    def _ipsec_netns(self) -> int | None:
+        """A descriptor of the IPsec namespace, if it exists."""
+        return self.monitor.namespaces.get(IPSEC_SCOPE)
 
     def open_ipsec_namespace(self, mtu: int) -> tuple[int, int]:
         """Create or repair the namespace and its link; see :func:`ipsec_link.connect`."""
@@ -502,7 +494,7 @@ class Kernel:
             link, changes = ipsec_link.connect(self._host, mtu)
         if changes:
             self._cache_esp(self.underlay())
-        self._connect_probe_devices()
+        self._connect_probe_device()
         return link, changes
 
     def open_ipsec_sockets(self, inherited: socket.socket | None) -> socket.socket | None:
@@ -526,8 +518,8 @@ class Kernel:
             self.encrypted_sender.close()
             self.remove_router(IPSEC_SCOPE)
             self._cache_esp(None)
-            for device in self._probe_devices.values():
-                device.has_ipsec = False
+            if self._probe_device is not None:
+                self._probe_device.has_ipsec = False
 
     def associations(self) -> list[SecurityAssociation]:
         """Return the namespace's associations, with their counters."""
@@ -547,15 +539,12 @@ class Kernel:
     # --- the fast path -----------------------------------------------------------------------
 
     def _start_fast_path(self, settings: DataplaneSettings, on_adopted: Callable[[], None]) -> None:
-        existing = list(self._inspect_routers())
-        self._deferred = compat_fast_path.deferred(settings, existing)
-        veto = self._deferred.get(HOST_SCOPE) if settings.fast_path else _DISABLED
-        program = next((router.program for router in existing if router.program), None)
+        with contextlib.suppress(OSError):
+            settings.run_dir.mkdir(parents=True, exist_ok=True)
+            (settings.run_dir / _FAST_PATH_MARKER).write_bytes(b"mesh")
+        program = self._find_router_program()
         with self._inside(HOST_SCOPE):
-            self._fast.start(self._host, veto, program)
-        self._unsealed = compat_fast_path.unsealed(
-            settings, existing, is_loaded=self._fast.is_loaded
-        )
+            self._fast.start(self._host, None if settings.fast_path else _DISABLED, program)
         self._on_ethernet = True
         self._follow_underlay(self.underlay())
         for router in self.routers():
@@ -563,12 +552,13 @@ class Kernel:
             on_adopted()
         self.check_fast_path()
 
-    def _inspect_routers(self) -> Iterator[compat_fast_path.Router]:
+    def _find_router_program(self) -> int | None:
+        """Return the id of a BPF program that a previous agent has left on a router's ports."""
         for name in self.routers():
-            with contextlib.suppress(SwarmError):
-                with self._inside(name):
-                    router = compat_fast_path.inspect(name)
-                yield router
+            with contextlib.suppress(SwarmError), self._inside(name), RouteSocket() as netlink:
+                if program := tc.program_id(netlink, tc.SHARED_INGRESS):
+                    return program
+        return None
 
     def expire_resets(self) -> None:
         """Expire the conntrack entries of connections that were reset on the fast path."""
@@ -600,15 +590,13 @@ class Kernel:
             links = netlink.links() if self._settings.fast_path else []
             devices = [link for link in links if link.kind == "vxlan"]
             if not devices or any(link.learns for link in devices):
-                self._fast.put_router(router, None, self._deferred.get(router))
+                self._fast.put_router(router, None)
                 return
             ports = [link.index for link in links if link.name.startswith((PORT_PREFIX, MESH_PEER))]
-            sealed = not self._can_skip_tunnels(router, devices)
-            veto = self._deferred.get(router) or self._unsealed.veto(router, sealed=sealed)
-            interfaces = Interfaces(devices=devices, ports=ports, sealed=sealed)
-            self._fast.put_router(router, interfaces, veto)
+            sealed = not self._can_skip_tunnels(devices)
+            self._fast.put_router(router, Interfaces(devices=devices, ports=ports, sealed=sealed))
 
-    def _can_skip_tunnels(self, router: str, devices: Iterable[Link]) -> bool:
+    def _can_skip_tunnels(self, devices: Iterable[Link]) -> bool:
         """Return whether the BPF programs may do the work of a router's VXLAN devices.
 
         They cannot encrypt, they write only Ethernet and IPv4 headers, and they leave checksums to
@@ -618,17 +606,13 @@ class Kernel:
             is_encrypted = device.source_ports[0] != PLAIN_SOURCE_PORTS[0]
             if is_encrypted or not ethtool.checksum_offload(device.name):
                 return False
-        if self._settings.vtep.version == 6:
-            return False
-        return self._on_ethernet or router in self._unsealed.with_programs
+        return self._settings.vtep.version == 4 and self._on_ethernet
 
     def _follow_underlay(self, underlay: Link | None) -> bool:
         """Record whether the underlay is Ethernet, and return whether that has changed."""
         before = self._on_ethernet
         if underlay is not None:
             self._on_ethernet = is_ethernet(underlay)
-            if self._on_ethernet:  # On Ethernet, these routers need no sealing.
-                self._unsealed.with_programs.clear()
         return self._on_ethernet != before
 
     def check_fast_path(self) -> None:
@@ -667,30 +651,29 @@ class Kernel:
 
     # --- path probes -------------------------------------------------------------------------
 
-    def open_probe_device(self, vni: int) -> ProbeDevice | None:
-        """Return a device for path probes, or None if there is no underlay interface."""
+    def open_probe_device(self) -> ProbeDevice | None:
+        """Return the device for path probes, or None if there is no underlay interface."""
         underlay = self.underlay()
-        devices = self._probe_devices
-        if underlay is not None and vni in devices:
-            devices[vni].follow_underlay(underlay.mtu)
+        if underlay is not None and self._probe_device is not None:
+            self._probe_device.follow_underlay(underlay.mtu)
         elif underlay is not None:
             with self._inside(HOST_SCOPE):
-                devices[vni] = ProbeDevice.create(
-                    self._settings, vni, underlay.mtu, self._host, self.encrypted_sender
+                self._probe_device = ProbeDevice.create(
+                    self._settings, underlay.mtu, self._host, self.encrypted_sender
                 )
-        self._connect_probe_devices()
-        return devices.get(vni)
+        self._connect_probe_device()
+        return self._probe_device
 
-    def _connect_probe_devices(self) -> None:
-        """Let the probe devices receive encrypted probes. The next check repeats a failure."""
-        netns = self.monitor.namespaces.get(IPSEC_SCOPE)
-        for device in self._probe_devices.values():
-            if netns is not None and not device.has_ipsec:
-                with contextlib.suppress(SwarmError), self._inside(HOST_SCOPE):
-                    device.connect_ipsec(netns)
+    def _connect_probe_device(self) -> None:
+        """Let the probe device receive encrypted probes. The next check repeats a failure."""
+        device = self._probe_device
+        netns = self._ipsec_netns
+        if device is not None and netns is not None and not device.has_ipsec:
+            with contextlib.suppress(SwarmError), self._inside(HOST_SCOPE):
+                device.connect_ipsec(netns)
 
-    def close_probe_device(self, *vnis: int) -> None:
-        """Remove the probe devices with the given VNIs, or all of them if none is given."""
-        for vni in vnis or tuple(self._probe_devices):
-            if device := self._probe_devices.pop(vni, None):
-                device.close()
+    def close_probe_device(self) -> None:
+        """Remove the probe device, if it exists."""
+        device, self._probe_device = self._probe_device, None
+        if device is not None:
+            device.close()

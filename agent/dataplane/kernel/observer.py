@@ -13,13 +13,11 @@ from agent.dataplane.names import (
     DEVICE_GROUP,
     ESP_TABLE,
     FORWARD_TABLE,
-    HOST_IPSEC_TABLE,
     IPSEC_PEER,
     IPSEC_ROUTING_TABLE,
     IPSEC_SCOPE,
     MESH_PEER,
     MESH_PROTOCOL,
-    MESH_ROUTING_TABLE,
     MULTICAST_TABLE,
     OUTBOUND_PREFIX,
     PORT_PREFIX,
@@ -27,14 +25,12 @@ from agent.dataplane.names import (
     ROUTE_PROTOCOL,
     TABLE,
     TUNNEL_TABLE,
-    UPGRADE_TABLE,
     VXLAN_PREFIX,
 )
 from agent.dataplane.plan import objects
 from agent.dataplane.plan.objects import (
     ENCRYPTION,
     FORWARDING,
-    HOST_IPSEC,
     ISOLATION,
     MESH,
     OUTBOUND,
@@ -70,10 +66,6 @@ _TABLES = {
     ISOLATION: (("ip6", BRIDGES_TABLE),),
     ENCRYPTION: (("ip", ESP_TABLE), ("ip6", ESP_TABLE), ("netdev", ESP_TABLE)),
     IPSEC_SCOPE: (("inet", TABLE),),
-    HOST_IPSEC: (
-        *(("ip", UPGRADE_TABLE), ("ip6", UPGRADE_TABLE)),
-        *(("inet", HOST_IPSEC_TABLE), ("netdev", HOST_IPSEC_TABLE)),
-    ),
 }
 _ROUTER_TABLES = (
     ("netdev", TABLE),
@@ -89,7 +81,7 @@ _ROUTER_LINKS = (VXLAN_PREFIX, PORT_PREFIX, "lo", BRIDGE, RESPONDER)
 def observe(
     scope: str, wanted: ScopeState, nft: Nftables, vtep: IPAddress, ipsec_netns: int | None
 ) -> dict[Key, KernelObject]:
-    """Read the data plane's kernel objects in a scope. ``ipsec_netns`` has its IPsec objects.
+    """Read the data plane's kernel objects in a scope. ``ipsec_netns`` has the IPsec objects.
 
     Sysctls, offloads and container interfaces are only read if ``wanted`` has them, because others
     may also configure those. A table counts as changed unless ``wanted`` has it.
@@ -105,10 +97,10 @@ def observe(
         listing = compare.read(nft, Table(name=f"{family} {table}"))
         if listing is not None:
             observed += _table_objects(family, table, listing, wanted)
-    if scope in {ENCRYPTION, HOST_IPSEC} and ipsec_netns is not None:
-        with in_netns(ipsec_netns):
-            observed += ipsec.observe(vtep)
     if scope == ENCRYPTION:
+        if ipsec_netns is not None:
+            with in_netns(ipsec_netns):
+                observed += ipsec.observe(vtep)
         observed += (*_settings(wanted), *_forwarding_barrier(vtep.version))
     elif scope == IPSEC_SCOPE:
         with RouteSocket() as netlink:
@@ -121,7 +113,7 @@ def observe(
         for program in {rule.program for rule in rules}:
             observed += iptables.observe(program)
         observed += firewalld.observe(nft)
-    elif scope not in {TUNNEL, ISOLATION, HOST_IPSEC}:
+    elif scope not in {TUNNEL, ISOLATION}:
         prefixes = (OUTBOUND_PREFIX,) if scope == OUTBOUND else _ROUTER_LINKS
         with RouteSocket() as netlink:
             # The host's own interfaces may have similar names.
@@ -212,13 +204,10 @@ def _mesh_objects(
                     table=route.table,
                     protocol=route.protocol,
                 )
-        for rule in netlink.rules(version):
-            if on_host:
-                is_ours = rule.table == MESH_ROUTING_TABLE
-            else:
-                is_ours = 0 < rule.priority < _MAIN_PRIORITY
-            if is_ours:
-                yield objects.RoutingRule(rule=rule)
+        if not on_host:
+            for rule in netlink.rules(version):
+                if 0 < rule.priority < _MAIN_PRIORITY:
+                    yield objects.RoutingRule(rule=rule)
 
 
 def _netlink_objects(netlink: RouteSocket, links: list[Link]) -> Iterator[KernelObject]:

@@ -35,7 +35,7 @@ from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.mtu import ESP_OVERHEAD, overlay_mtu
 from agent.dataplane.plan import probe_packet
 from agent.dataplane.plan.objects import VxlanDevice
-from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_VNI
+from agent.dataplane.plan.probe_packet import PROBE_VNI
 from agent.linux import rtnetlink
 from agent.linux.rtnetlink import RouteSocket, loopback_up
 from agent.linux.sysctl import IpSysctls
@@ -43,7 +43,6 @@ from swarm.linux.netns import in_netns, in_new_netns, own_netns
 from swarm.linux.userns import set_buffer
 from swarm.util.ip import IPAddress
 
-PROBE_VNIS: Final = frozenset({PROBE_VNI, OLD_PROBE_VNI})
 PROBE_PORT: Final = 7
 
 NONCE_SIZE: Final = 16
@@ -96,7 +95,6 @@ class ProbeDevice:
     """
 
     settings: DataplaneSettings
-    vni: int
     version: int
     mtu: int
     netlink: RouteSocket
@@ -111,12 +109,7 @@ class ProbeDevice:
 
     @classmethod
     def create(
-        cls,
-        settings: DataplaneSettings,
-        vni: int,
-        underlay_mtu: int,
-        host: int,
-        encrypted: EncryptedSender,
+        cls, settings: DataplaneSettings, underlay_mtu: int, host: int, encrypted: EncryptedSender
     ) -> ProbeDevice:
         """Create the probe device in a new namespace, which lasts until the device is closed.
 
@@ -126,7 +119,7 @@ class ProbeDevice:
         """
         vtep = settings.vtep
         mtu = overlay_mtu(underlay_mtu, vtep.version, encrypted=False)
-        device = VxlanDevice.create(settings, vni, mtu)
+        device = VxlanDevice.create(settings, PROBE_VNI, mtu)
         with in_new_netns():
             create_vxlan(device, host, dont_fragment=True)
             loopback_up()
@@ -145,11 +138,11 @@ class ProbeDevice:
             set_buffer(sock, socket.SO_RCVBUF, _BUFFER)
             set_buffer(sock, socket.SO_SNDBUF, _BUFFER)
         sockets = echo, offloaded, plain, encrypted
-        return cls(settings, vni, vtep.version, device.mtu, netlink, index, *sockets, netns)
+        return cls(settings, vtep.version, device.mtu, netlink, index, *sockets, netns)
 
     def connect_ipsec(self, ipsec_netns: int) -> None:
         """Add the device that receives the probes from the IPsec namespace."""
-        device = VxlanDevice.create(self.settings, self.vni, self.mtu, encrypted=True)
+        device = VxlanDevice.create(self.settings, PROBE_VNI, self.mtu, encrypted=True)
         with in_netns(self.netns), IpSysctls() as sysctls:
             self.netlink.request(rtnetlink.delete_link(device.ifname))  # of an earlier namespace
             create_vxlan(device, ipsec_netns)
@@ -168,7 +161,7 @@ class ProbeDevice:
     def set_peers(self, peers: Collection[IPAddress]) -> None:
         """Replace the set of peers to which the probe device has routes."""
         for peer in self.peers.symmetric_difference(peers):
-            mac = names.vxlan_mac(peer, self.vni)
+            mac = names.vxlan_mac(peer, PROBE_VNI)
             target = ipaddress.ip_network(peer)
             if peer in self.peers:
                 self.netlink.request(
@@ -191,7 +184,7 @@ class ProbeDevice:
             sock.sendto(data, (str(peer), PROBE_PORT))
             return
         ports = self.plain.getsockname()[1], PROBE_PORT
-        packet = probe_packet.build(self.vni, self.settings.vtep, peer, ports, data)
+        packet = probe_packet.build(PROBE_VNI, self.settings.vtep, peer, ports, data)
         if kind == "encrypted":
             self.encrypted.send([(packet, peer)])
         else:
@@ -366,10 +359,6 @@ class PathProber:
         if answer is not None and not answer.done():
             answer.set_result(True)
 
-    async def reaches(self, peer: IPAddress) -> bool:
-        """Return whether ``peer`` answers a small, unencrypted probe."""
-        return await self._arrives(peer, SMALL_SIZE, FEW_ATTEMPTS, FIRST_TIMEOUT)
-
     async def measure(
         self, peer: IPAddress, encrypted_mtu: int = 0, *, try_esp_in_udp: bool = False
     ) -> PathResult | None:
@@ -416,7 +405,7 @@ class PathProber:
     async def _find_timeout(self, peer: IPAddress) -> float:
         """Return the seconds to wait for each of a peer's replies, or raise _InconclusiveError."""
         start = time.monotonic()
-        if not await self.reaches(peer):
+        if not await self._arrives(peer, SMALL_SIZE, FEW_ATTEMPTS, FIRST_TIMEOUT):
             raise _InconclusiveError
         elapsed = time.monotonic() - start
         return min(FIRST_TIMEOUT, max(MIN_TIMEOUT, TIMEOUT_FACTOR * elapsed))

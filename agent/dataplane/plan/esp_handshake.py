@@ -46,7 +46,7 @@ class Announcement:
         nonce: the sender's nonce, which is used for at most one association.
         peer_nonce: the latest nonce received from the peer, if any.
         spi: the association that the sender has installed, or 0.
-        public_key: the ephemeral X25519 key that belongs to ``nonce``, if any.
+        public_key: the ephemeral X25519 key that belongs to ``nonce``. A challenge has none.
         can_wait: the sender still uses Docker's format, so the peer may probe the path first.
     """
 
@@ -183,14 +183,15 @@ class Initiator(_Role):
         self, reply: Announcement, key: IpsecKey, existing: Container[Key]
     ) -> SecurityAssociation | None:
         """Handle a reply that echoes the current nonce, and return any association to install."""
-        secret = self._ephemeral.shared_secret(reply.public_key)
-        candidate = self._derive(key, self.nonce + reply.nonce, secret, outbound=True)
+        candidate = None
+        if reply.public_key:
+            secret = self._ephemeral.shared_secret(reply.public_key)
+            candidate = self._derive(key, self.nonce + reply.nonce, secret, outbound=True)
         self.nonce = self._entropy(NONCE_SIZE)
         self._ephemeral = EphemeralKey(self._entropy)
         self._peer_nonce = reply.nonce
 
-        is_offer = reply.spi == candidate.spi
-        if not is_offer:
+        if candidate is None or reply.spi != candidate.spi:  # The reply is no offer.
             self._is_confirmed = reply.spi == self.spi
             return None
         self._is_confirmed = False
@@ -235,9 +236,7 @@ class Responder(_Role):
         ephemeral = EphemeralKey(self._entropy)
         secret = ephemeral.shared_secret(request.public_key)
         candidate = self._derive(key, request.nonce + self.nonce, secret, outbound=False)
-        reply = self.challenge(key, request.nonce)
-        if secret:
-            reply = replace(reply, public_key=ephemeral.public)
+        reply = replace(self.challenge(key, request.nonce), public_key=ephemeral.public)
 
         # The initiator tells an offer from a confirmation by the SPI, so the two must differ.
         if candidate.spi == request.spi or candidate.key in existing:

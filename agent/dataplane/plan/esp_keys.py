@@ -39,12 +39,7 @@ class EphemeralKey:
         self.public = self._private.public_key().public_bytes_raw()
 
     def shared_secret(self, peer_public_key: bytes) -> bytes:
-        """Return the secret shared with the peer. Raise ValueError if its key is invalid.
-
-        Compatibility with 0.4 and earlier: without a public key, the secret is empty.
-        """
-        if not peer_public_key:
-            return b""
+        """Return the secret shared with the peer. Raise ValueError if its key is invalid."""
         return self._private.exchange(X25519PublicKey.from_public_bytes(peer_public_key))
 
 
@@ -72,7 +67,7 @@ def derive(
     nonces: bytes,
     source: IPAddress,
     destination: IPAddress,
-    shared_secret: bytes = b"",
+    shared_secret: bytes,
 ) -> tuple[int, bytes]:
     """Return the SPI of an association, and its AES key followed by the salt.
 

@@ -64,7 +64,6 @@ class Link:
         peer: the other node's tunnel address.
         existing: the kernel's associations and policy for that node.
         entropy: returns random bytes.
-        on_host: the association with which an earlier release's objects still encrypt, if any.
 
     Attributes:
         due: the monotonic time at which to call :meth:`poll`.
@@ -76,9 +75,7 @@ class Link:
         peer: IPAddress,
         existing: Iterable[KernelObject],
         entropy: Callable[[int], bytes],
-        on_host: SecurityAssociation | None = None,
     ) -> None:
-        self._on_host = on_host
         self._settings = settings
         self._peer = peer
         self._initiator = Initiator(settings, peer, entropy)
@@ -206,30 +203,14 @@ class Link:
         if not reply.peer_nonce:  # the responder is prompting for a handshake
             self._initiator.require_confirmation()
             self.due = min(self.due, now + RETRY_PAUSE[0])
-            return Reaction(self._request(ring))
+            return Reaction(self._initiator.request(ring.encrypting))
         if reply.peer_nonce != self._initiator.nonce:
             return Reaction()
         association = self._initiator.handle_reply(reply, key, existing)
         if association is not None and self._migration is _Migration.NEGOTIATING:
             self._migration = _Migration.DRAINING
         self._restart_timer(ring, now)
-        return Reaction(self._request(ring), association)
-
-    def _request(self, ring: IpsecKeyring) -> Announcement | None:
-        """Return the initiator's next announcement, if it has one.
-
-        Compatibility with 0.12 and earlier: the peer must keep the host's association while it
-        offers another. It does so only for a change of the key, so the first request names another.
-        """
-        old = self._on_host
-        if old is None or self._initiator.associations:
-            self._on_host = None
-            return self._initiator.request(ring.encrypting)
-        others = (key for key in (ring.encrypting, *ring.live) if key and key_id(key) != old.key_id)
-        request = self._initiator.request(next(others, None))
-        return (
-            replace(request, spi=old.spi) if request else self._initiator.request(ring.encrypting)
-        )
+        return Reaction(self._initiator.request(ring.encrypting), association)
 
     def _restart_timer(self, ring: IpsecKeyring, now: float) -> None:
         """Schedule the next retry, or else the removal of replaced associations."""
@@ -241,7 +222,7 @@ class Link:
         if ring.encrypting is None or self._migration is _Migration.PROBING:
             return []
         announcements = []
-        request = self._request(ring)
+        request = self._initiator.request(ring.encrypting)
         if request is not None:
             announcements.append(request)
         if self._responder.state is not ResponderState.ESTABLISHED:

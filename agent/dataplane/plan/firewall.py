@@ -61,8 +61,8 @@ def build_table(
 ) -> PlannedTable:
     """Return a planned nftables table. Sets with a timeout are filled by rules, not by the agent.
 
-    Compatibility with 0.2 and earlier: an empty chain is named after a digest of the table, because
-    0.2.0 replaces any table that lacks this chain.
+    An empty chain is named after a digest of the table, so that a table from another definition
+    always counts as changed, even if only the type of a set differs.
     """
     where = f"{family} {name}"
     sets = sets or {}
@@ -201,9 +201,7 @@ def open_bridge(name: str) -> SetElement:
 _CLOSED: Final = {4: "closed", 6: "closed6"}
 
 
-def closed_table(
-    versions: Collection[int], bridges: Iterable[str] = (), *, inherited: Collection[int] = ()
-) -> PlannedTable:
+def closed_table(versions: Collection[int], bridges: Iterable[str] = ()) -> PlannedTable:
     """Return the table that blocks unrelated forwarding on a host where we enabled forwarding.
 
     See :mod:`agent.dataplane.host.host_forwarding`.
@@ -211,7 +209,6 @@ def closed_table(
     Args:
         versions: the IP versions that the host does not forward for others.
         bridges: the elements of the set "bridges", which count as the host's own interfaces.
-        inherited: those of ``versions`` that release 0.11 or earlier has closed.
     """
     from_guests = 'meta iifkind "bridge" iifname != @bridges'
     to_guests = 'meta oifkind "bridge" oifname != @bridges'
@@ -231,8 +228,8 @@ def closed_table(
     for version in sorted(versions):
         other_version = f"meta nfproto != ipv{version} accept"
         chains[_CLOSED[version]] = Chain("forward priority 0", (other_version, *rules))
-        if version not in inherited:
-            chains[f"sysctl-ipv{version}"] = Chain()  # This tells the next agent to ask the sysctl.
+        # Compatibility with 0.13: without this chain, it ignores the sysctl after a downgrade.
+        chains[f"sysctl-ipv{version}"] = Chain()
     return build_table("inet", FORWARD_TABLE, chains, sets={"bridges": "ifname"})
 
 
@@ -244,12 +241,6 @@ def own_bridge(name: str) -> SetElement:
 def closed_versions(chains: Collection[str]) -> frozenset[int]:
     """Return the IP versions that a :func:`closed_table` with these chains restricts."""
     return frozenset(version for version, name in _CLOSED.items() if name in chains)
-
-
-def inherited_versions(chains: Collection[str]) -> frozenset[int]:
-    """Return the ``inherited`` versions of a :func:`closed_table` with these chains."""
-    closed = closed_versions(chains)
-    return frozenset(version for version in closed if f"sysctl-ipv{version}" not in chains)
 
 
 def dropping_versions(listing: Listing) -> frozenset[int]:

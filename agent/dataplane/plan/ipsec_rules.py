@@ -44,16 +44,15 @@ from agent.dataplane.plan.objects import (
     SetElement,
     Sysctl,
 )
-from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_SPI, PROBE_VNI, VXLAN_FLAGS
+from agent.dataplane.plan.probe_packet import PROBE_SPI, PROBE_VNI, VXLAN_FLAGS
 from agent.linux.rtnetlink import Rule
 from agent.nft.table import Chain
 
 KERNEL_OPTIONS: Final = "CONFIG_NFT_DUP_IPV4, CONFIG_NFT_DUP_IPV6 and CONFIG_NFT_FWD_NETDEV"
-FROM_NAMESPACE: Final = f'iifname "{IPSEC_DEVICE}"'
 
+_FROM_NAMESPACE: Final = f'iifname "{IPSEC_DEVICE}"'
 _ENTERING: Final = "6f76:1"
 """The priority of a packet that is on its way into the namespace."""
-IS_ENTERING: Final = f"meta priority {_ENTERING}"
 _SPIS: Final = "spis"
 _LOOPBACK: Final = {4: "127.0.0.1", 6: "::1"}
 _EVERYWHERE: Final = {4: ipaddress.ip_network("0.0.0.0/0"), 6: ipaddress.ip_network("::/0")}
@@ -87,11 +86,10 @@ class Wiring:
 # --- inside the namespace --------------------------------------------------------------------
 
 
-def namespace_objects(wiring: Wiring, *, accepts_plain: bool = False) -> Iterator[KernelObject]:
+def namespace_objects(wiring: Wiring) -> Iterator[KernelObject]:
     """Yield the namespace's objects, other than its link and IPsec.
 
     Its packets have a TTL of 1, so the host cannot forward them even if all rules are flushed.
-    ``accepts_plain`` is for an upgrade, during which the host decrypts.
     """
     ttl = str(1 if wiring.can_rewrite else _USUAL_TTL)
     if wiring.version == 4:
@@ -110,15 +108,16 @@ def namespace_objects(wiring: Wiring, *, accepts_plain: bool = False) -> Iterato
     address = ipaddress.ip_interface(wiring.settings.source)
     yield Address(ifname=IPSEC_PEER, address=address, prefix_route=False)
     yield Route(target=_EVERYWHERE[wiring.version], kind="unicast", ifname=IPSEC_PEER)
-    yield namespace_table(wiring, accepts_plain=accepts_plain)
+    yield namespace_table(wiring)
 
 
-def namespace_table(wiring: Wiring, *, accepts_plain: bool = False) -> PlannedTable:
+def namespace_table(wiring: Wiring) -> PlannedTable:
     """Return the table that refuses plain text from the host, and observes paths for liveness."""
     settings = wiring.settings
-    received = [f"{IS_ESP_IN_UDP} accept"]
-    if not accepts_plain:
-        received.append(f"meta ipsec missing udp dport {settings.port} counter drop")
+    received = [
+        f"{IS_ESP_IN_UDP} accept",
+        f"meta ipsec missing udp dport {settings.port} counter drop",
+    ]
     if settings.behind_nat and wiring.version == 4:
         # NAT cannot correct an encrypted checksum, and ESP has authenticated the packet.
         received.append(f"udp dport {settings.port} udp checksum set 0")
@@ -161,16 +160,16 @@ def host_tables(wiring: Wiring) -> Iterator[PlannedTable]:
         f"{is_copy} meta mark set 0 ct zone set 0",
     )
     chains = {
-        "prerouting": Chain("prerouting priority -350", (f"{FROM_NAMESPACE} goto leave",)),
+        "prerouting": Chain("prerouting priority -350", (f"{_FROM_NAMESPACE} goto leave",)),
         "leave": Chain("", leaving),
         "output": Chain("output priority -350", sent, "route"),
         "input": Chain("input priority 501", tuple(_input_rules(wiring))),
-        **passing_chains(wiring),
+        **_passing_chains(wiring),
     }
     yield build_table(ip, ESP_TABLE, chains, sets={_SPIS: "typeof esp spi"})
     forward = f"fwd {ip} to {wiring.settings.source} device {_unnamed(wiring.link)}"
     hook = 'ingress device "lo" priority -500'
-    enter = Chain(hook, (f"{IS_ENTERING} {forward}",))
+    enter = Chain(hook, (f"meta priority {_ENTERING} {forward}",))
     yield build_table("netdev", ESP_TABLE, {"enter": enter})
 
 
@@ -187,7 +186,7 @@ def _input_rules(wiring: Wiring) -> Iterator[str]:
     yield f"{error.too_big} {error.about_protocol(50)} jump copy"
 
 
-def passing_chains(wiring: Wiring) -> dict[str, Chain]:
+def _passing_chains(wiring: Wiring) -> dict[str, Chain]:
     """Return the chains that send a packet from the namespace, or pass one on to it."""
     ip = IP[wiring.version]
     prepare = f"meta mark set {ESP_MARK:#x}"
@@ -206,7 +205,8 @@ def passing_chains(wiring: Wiring) -> dict[str, Chain]:
         "receive": Chain("", ("jump copy", "drop")),
     }
     if wiring.settings.esp_in_udp:
-        is_probe = f"@th,64,32 {PROBE_SPI:#x} {VNI} {{ {OLD_PROBE_VNI}, {PROBE_VNI} }}"
+        # Compatibility with 0.13: its rule lists VNI 1, and replacing the table can lose packets.
+        is_probe = f"@th,64,32 {PROBE_SPI:#x} {VNI} {{ 1, {PROBE_VNI} }}"
         # In IPv4 a checksum of 0 means "none", but nftables would update it like any other.
         clear_checksum = "udp checksum set 0" if wiring.version == 4 else ""
         rules = (

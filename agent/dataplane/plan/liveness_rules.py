@@ -19,7 +19,7 @@ from agent.dataplane.plan.matches import (
     VNI_IN,
     VNI_SET,
 )
-from agent.dataplane.plan.probe_packet import OLD_PROBE_VNI, PROBE_VNI
+from agent.dataplane.plan.probe_packet import PROBE_VNI
 from agent.nft.table import Chain, Elements, Table
 
 NAME: Final = f"inet {LIVENESS_TABLE}"
@@ -36,9 +36,7 @@ _ETHER_TYPE: Final = "@th,224,16"
 _ARP: Final = "0x0806"
 _IS_ARP_REPLY: Final = f"{_ETHER_TYPE} {_ARP} @th,288,16 2"
 
-_IS_TRAFFIC: Final = (
-    f"{_IS_UNICAST} {_ETHER_TYPE} != {_ARP} {VNI} != {PROBE_VNI} {VNI} != {OLD_PROBE_VNI}"
-)
+_IS_TRAFFIC: Final = f"{_IS_UNICAST} {_ETHER_TYPE} != {_ARP} {VNI} != {PROBE_VNI}"
 """Excludes probes and their answers, or probing would never end."""
 
 _SOURCE: Final = {4: slice(12, 16), 6: slice(8, 24)}

@@ -33,9 +33,6 @@ ISOLATION: Final = "/isolation"
 ENCRYPTION: Final = "/encryption"
 """The scope of the IPsec namespace's policies and associations, and the host's rules for them."""
 
-HOST_IPSEC: Final = "/host-ipsec"
-"""Compatibility with 0.12 and earlier: the scope of their IPsec, in the host's namespace."""
-
 MESH: Final = "/mesh"
 """The scope of the host's end of the routing mesh's link.
 
@@ -142,18 +139,7 @@ class VxlanDevice(KernelObject):
     @property
     def fixed(self) -> tuple[object, ...]:
         """The attributes that cannot change without recreating the device."""
-        return (self.vni, self.port, self.local, self.mac, self.source_ports[0], self.learns)
-
-    def matches(self, observed: KernelObject) -> bool:
-        """Return whether an observed device has the wanted fixed attributes and MTU.
-
-        Compatibility with 0.3 and earlier: a device with a wider source port range also matches.
-        """
-        return (
-            isinstance(observed, VxlanDevice)
-            and observed.fixed == self.fixed
-            and observed.mtu == self.mtu
-        )
+        return (self.vni, self.port, self.local, self.mac, self.source_ports, self.learns)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,8 +16,6 @@ from swarm.util.ip import IPAddress
 
 PROBE_VNI: Final = 0xFF6F76
 """The VNI of path probes. It is far above the automatic ones, which start at 4096."""
-OLD_PROBE_VNI: Final = 1
-"""Compatibility with 0.3 and earlier: the VNI on which those releases answer probes."""
 
 VXLAN_FLAGS: Final = 0x08000000
 """The first 32 bits of a VXLAN header, with only the I flag set."""

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Final
 
-from agent.dataplane.plan.mesh_task_rules import OUTBOUND_MARK, OWN_MARK_BIT, REPLY_MARK
+from agent.dataplane.plan.mesh_task_rules import OWN_MARK_BIT, REPLY_MARK
 from agent.dataplane.plan.objects import ContainerInterface
 from agent.linux.rtnetlink import RT_TABLE_LOCAL, Rule
 from swarm.util.ip import IPAddress
@@ -51,12 +51,8 @@ def wanted_rules(
 
 
 def own_rules(existing: Iterable[Rule]) -> set[Rule]:
-    """Return the reply rules among a task's rules.
-
-    Compatibility with 0.11 and earlier: they also had a rule for the outbound mark.
-    """
-    marks = {REPLY_MARK, OUTBOUND_MARK}
-    return {rule for rule in existing if rule.table == REPLY_TABLE or rule.mark in marks}
+    """Return the reply rules among a task's rules."""
+    return {rule for rule in existing if rule.table == REPLY_TABLE or rule.mark == REPLY_MARK}
 
 
 def _last_priority(existing: Collection[Rule]) -> int:

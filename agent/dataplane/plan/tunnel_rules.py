@@ -11,8 +11,7 @@ The host's firewall and its own VXLAN tunnels share the port:
 - After the host's firewall, a packet from a peer's second address gets its tunnel address, by
   which IPsec, bridged networks and probes know the peer.
 
-Compatibility with 0.3 and earlier: VNIs are listed in rules rather than in a named set, because
-0.3.0 reads every set element of this table as an address. Old versions of nft also lack a type for
+VNIs are listed in rules rather than in a named set, because old versions of nft lack a type for
 such a set.
 """
 

@@ -144,7 +144,6 @@ _PROTOCOLS: Final = (
     names.RESERVATION_PROTOCOL,
     names.IPSEC_PROTOCOL,
 )
-_ROUTING_TABLES: Final = (names.MESH_ROUTING_TABLE, names.IPSEC_ROUTING_TABLE)
 _MESH_LINK_SUBNETS: Final = (ip_network("169.254.6.0/24"), ip_network("fe80::/80"))
 
 
@@ -437,8 +436,7 @@ def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[
         if route.table == rtnetlink.RT_TABLE_LOCAL and route.target[0] in MESH_ADDRESSES.values():
             yield Topic.ANYTHING
         if _replaces_route(kind, flags):  # the replaced route is not reported
-            ours = not on_host or route.table == names.MESH_ROUTING_TABLE
-            ours |= route.target.network_address in _MESH_LINK_SUBNETS[0]
+            ours = not on_host or route.target.network_address in _MESH_LINK_SUBNETS[0]
             yield Topic.ANYTHING if ours else route.target.network_address
         yield from _route_subjects(route, deleted=kind == DELROUTE)
     elif kind in {NEWADDR, DELADDR}:
@@ -453,7 +451,7 @@ def _subjects(kind: int, flags: int, body: bytes, *, on_host: bool) -> Iterator[
         elif entry.ip is not None:
             yield entry.ip if on_host else _in_router(entry.ip)
     elif kind == DELRULE:
-        if not on_host or rtnetlink.parse_rule(body).table in _ROUTING_TABLES:
+        if not on_host or rtnetlink.parse_rule(body).table == names.IPSEC_ROUTING_TABLE:
             yield Topic.ANYTHING
     else:
         values = attributes(body, 4)

@@ -236,22 +236,3 @@ def test_a_container_gets_1_instead_of_the_hosts_forwarding_marker(world, l2):
         world.attach(node, net, f"10.0.1.{number}/24", container=box)
         wanted = dict.fromkeys((*switches, "ipv4.conf.eth0.forwarding"), after) | chosen
         assert {name: box.sh(f"sysctl -n net.{name}").strip() for name in wanted} == wanted
-
-
-def test_the_tuning_of_release_0_6_is_undone_once(segment):
-    def restart():
-        segment.one.restart()
-        segment.one.plane.reconcile(segment.world.wanted(segment.one, segment.net))
-
-    a = segment.a
-    plain = a.sh(f"{SYSCTLS}; {CONFIGURATION}")
-    a.sh(
-        "sysctl -w net.ipv6.conf.eth0.accept_ra=0 net.ipv6.conf.eth0.accept_dad=0 "
-        "net.ipv4.neigh.eth0.retrans_time_ms=20 net.ipv4.neigh.eth0.mcast_solicit=50; "
-        f"ip neigh add fe80::1 dev eth0 lladdr {NEW_MAC}"
-    )
-    restart()
-    assert a.sh(f"{SYSCTLS}; {CONFIGURATION}") == plain
-    a.sh("sysctl -w net.ipv6.conf.eth0.accept_ra=0")
-    restart()
-    assert a.sh("sysctl -n net.ipv6.conf.eth0.accept_ra").strip() == "0"

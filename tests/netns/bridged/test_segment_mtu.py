@@ -65,7 +65,7 @@ def test_only_the_paths_to_the_segments_own_nodes_count(world):
 
 @pytest.mark.parametrize("has_service", [False, True])
 def test_large_packets_of_a_node_with_its_own_mtu_are_fragmented_or_reported(world, has_service):
-    """Docker engines and release 0.6 neither announce a limit nor follow one."""
+    """Docker engines neither announce a limit nor follow one."""
     net = network_of(1, "10.0.1.0/24", "fd00:1::/64", l2=True)
     nodes = Nodes(world, net)
     for node in world.nodes:

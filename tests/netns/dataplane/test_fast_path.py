@@ -417,8 +417,10 @@ def test_no_datagram_is_lost_across_restarts(site: FastPathNodes) -> None:
             stop.set()
         assert rounds.result() > 0
         assert talk.bypasses(site.routers)
+    marker = site.one.settings.run_dir / "fast-path"  # Compatibility with 0.13: it reads this file.
+    assert marker.read_bytes() == b"mesh"
     site.one.plane.destroy()
-    assert not (site.one.settings.run_dir / "fast-path").exists()
+    assert not marker.exists()
     assert "u32" in site.one.sh("tc filter show dev eth0 ingress")
     assert "bpf" not in site.one.sh(
         "for way in ingress egress; do tc filter show dev eth0 $way; done"

@@ -151,7 +151,6 @@ def test_routes_through_gateways_leave_the_main_table_to_the_container(world, ne
     assert node.plane.check().drift == 0
     for damage in (
         "ip rule del lookup 6484",
-        # As release 0.2.0.
         "ip route flush table 6484; ip route add 10.0.0.0/8 via 10.0.1.1 proto 85",
     ):
         client.sh(damage)

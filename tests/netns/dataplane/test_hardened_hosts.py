@@ -29,7 +29,7 @@ def test_outbound_access_works_with_strict_arp(world, l2):
     assert box.ping(outside.vtep)
 
     host.stop()
-    box.sh(FORGET)  # as in a container that release 0.10 has connected
+    box.sh(FORGET)
     host.start()
     host.plane.reconcile(world.wanted(host, net))
     assert box.ping(outside.vtep)

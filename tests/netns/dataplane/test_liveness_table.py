@@ -1,4 +1,4 @@
-"""The liveness table must not outlive the agent, because earlier releases cannot remove it."""
+"""The liveness table does not outlive the agent."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from support.namespaces import dataplanes, packets
 from support.namespaces.overlay import Overlay
 from support.namespaces.peers import set_peers
 
-from agent.dataplane import WantedState, names
+from agent.dataplane import WantedState
 from swarm.errors import ConflictError
 from swarmctl.lab.processes import wait_until
 
@@ -276,22 +276,11 @@ def test_the_ipv6_configuration_of_the_host_stays(site: OutboundHosts) -> None:
     assert site.host.sh(STATE) == clean
 
 
-def test_new_links_have_their_own_macs_and_those_of_0_9_are_kept(site: OutboundHosts) -> None:
-    shared = names.router_mac("exit")
+def test_each_link_has_its_own_mac(site: OutboundHosts) -> None:
     site.start()
-    containers = [site.attach(2)]
-    ((_, endpoint),) = site.world.endpoints.values()
-    site.host.sh(f"ip link set {names.outbound_name(endpoint.id)} address {shared}")
-    index = containers[0].sh("ip -o link show gw0")
-    site.host.restart()
-    site.host.plane.reconcile(WantedState(networks=(site.net,), endpoints=(endpoint,)))
-    containers += [site.attach(3), site.attach(4)]
-
-    assert site.host.plane.check().drift == 0
-    assert containers[0].sh("ip -o link show gw0") == index
+    containers = [site.attach(2), site.attach(3)]
     macs = site.host.sh("ip -br link | awk '/^gw/ { print $3 }'").split()
-    assert len(set(macs)) == 3
-    assert shared in macs
+    assert len(set(macs)) == 2
     for address in (OUTSIDE, OUTSIDE6):
         site.outside.call(packets.serve, address)
         for container in containers:
@@ -380,7 +369,7 @@ def test_a_site_network_around_the_pool_stays_reachable(site: OutboundHosts) -> 
 
 
 @pytest.mark.long
-def test_an_interface_of_an_earlier_release_keeps_its_address_and_loses_its_route(
+def test_an_address_from_a_former_pool_stays_and_its_prefix_is_repaired(
     site: OutboundHosts,
 ) -> None:
     site.outside.sh("ip addr add 172.30.0.1/32 dev lo")

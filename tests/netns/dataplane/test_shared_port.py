@@ -147,29 +147,3 @@ def test_a_device_that_cannot_share_the_port_is_explained(world):
     with pytest.raises(ConflictError, match=r"UDP port 4789 is in use.*--data-path-port"):
         one.plane.put_network(NET)
     assert names.TUNNEL_TABLE not in one.sh("nft list tables")
-
-
-def test_probes_leave_vni_1_to_the_host(world):
-    """The first node's tunnel is older than its probes, the second's is newer."""
-    one, two = world.pair(NET)
-    add_tunnel(one, two, 1)
-    connect(world, one, two)
-    one.plane.examine_tunnels([])
-    eventually(two.plane.probe_paths, lambda answers: answers == 1)
-    two.plane.probe_paths(only_due=True)
-    add_tunnel(two, one, 1)
-    eventually(one.plane.probe_paths, lambda answers: answers == 1)
-    assert one.call(packets.ping_until, "198.18.0.2", packets.PATIENCE)
-
-
-@pytest.mark.long
-def test_nodes_that_only_answer_on_vni_1_are_probed_there(world):
-    one, two = world.pair(NET)
-    connect(world, one, two)
-    two.sh(
-        "nft 'table ip old { chain in { type filter hook input priority 0; "
-        "udp dport 4789 @th,96,24 != 1 drop; }; }'"
-    )
-    two.plane.examine_tunnels([])
-    for node in (one, two, one, two):
-        eventually(node.plane.probe_paths, lambda answers: answers == 1)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 import socket
-from dataclasses import replace
 
 import pytest
 from netns.dataplane.test_fast_path import ERRORS
@@ -154,24 +153,3 @@ def test_no_router_keeps_the_connection_of_a_client_that_is_gone(mesh: Mesh) -> 
         mesh.client.sh("nft 'table ip t { chain c { type filter hook input priority 0; drop; }; }'")
         talk.server.send(b"news")
         wait_until(lambda: max(lifetimes()) <= 300, seconds=60, what="the entries stay")
-
-
-def test_an_upgrade_defers_it_while_the_mesh_is_in_use(mesh: Mesh) -> None:
-    one = mesh.nodes.one
-
-    def restart(*, upgraded: bool = False, fast_path: bool = True) -> str:
-        if upgraded:
-            (one.settings.run_dir / "fast-path").write_text("")
-        one.settings = replace(one.settings, fast_path=fast_path)
-        one.restart()
-        return one.call(dataplanes.plane_fast_path)
-
-    assert restart(upgraded=True) == "on"
-    with mesh.talk(OTHER_NODE) as talk:
-        for upgraded in (True, False):
-            assert "only for the routing mesh" in restart(upgraded=upgraded)
-            assert not talk.bypasses(mesh.routers[:1], attempts=3)
-        restart(fast_path=False)
-        for _ in range(2):
-            assert restart() == "on"
-            assert talk.bypasses(mesh.routers)

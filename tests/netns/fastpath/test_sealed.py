@@ -175,44 +175,6 @@ def test_a_router_follows_the_kind_of_its_underlay(world: Overlay) -> None:
             assert is_up != to_tunnel
 
 
-def test_an_upgrade_defers_it_for_routers_in_use(site: FastPathNodes) -> None:
-    """Release 0.7.0 left such a router as this one does without the fast path, but no marker."""
-    one = site.one
-    site.restart(one, fast_path=False)
-    (one.settings.run_dir / "fast-path-unused").unlink()
-    with site.talk() as talk:
-        for _ in range(2):
-            site.restart(one, fast_path=True)
-            assert "did not have it before the upgrade" in _status(one)
-            assert not talk.bypasses(site.routers[:1], attempts=3)
-        site.restart(one, fast_path=False)
-        for _ in range(2):
-            site.restart(one, fast_path=True)
-            assert _status(one) == "on"
-            assert talk.bypasses(site.routers)
-
-
-@pytest.mark.release
-def test_an_upgrade_without_tcx_keeps_the_programs_on_a_vpn(world: Overlay) -> None:
-    """Release 0.7.0 cached connections within a node there. Sealing would need a qdisc."""
-    site = FastPathNodes(world, network_of)
-    one, near = site.one, world.attach(site.one, site.net, "10.0.1.9/24")
-    site.restart(one, fast_path=False)
-    one.call(dataplanes.forget_tcx)
-    site.restart(one, fast_path=True)
-    one.stop()
-    _move_address(one, to_tunnel=True)
-    one.start()
-    one.plane.reconcile(world.wanted(one, site.net))
-    assert "vpn is not an Ethernet interface; it starts with the next boot" in _status(one)
-    with Conversation(site.a.netns, near.netns, "10.0.1.9") as talk:
-        assert talk.bypasses(site.routers)
-    site.restart(one, fast_path=False)
-    site.restart(one, fast_path=True)
-    with site.cached():
-        assert _status(one) == "on"
-
-
 def test_a_restart_beside_sealed_routers_keeps_the_underlays_qdisc(world: Overlay) -> None:
     """Removing it, and adding it again for the next router, would drop packets."""
     site = FastPathNodes(world, network_of)

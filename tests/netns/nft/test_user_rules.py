@@ -104,14 +104,8 @@ def test_a_hanging_disk_neither_stalls_the_check_nor_loses_new_rules(nft, writer
         recovery.set()
 
 
-def test_an_upgrade_saves_the_users_rules_and_removes_those_of_the_release(nft, start, tmp_path):
-    nft.run(f"""table {NAME} {{
-        chain user {{ tcp dport 81 drop; }}
-        chain pick4-2 {{ meta mark set 1; }}
-        map vips4 {{ type inet_service : verdict; elements = {{ 80 : goto pick4-2 }}; }}
-        chain prerouting {{ type nat hook prerouting priority -100; tcp dport vmap @vips4; }}
-    }}""")
+def test_rules_that_precede_the_agent_are_saved(nft, start, tmp_path):
+    nft.run(f"table {NAME} {{ chain user {{ tcp dport 81 drop; }}; }}")
     start()
-    assert "pick4" not in nft.script(NAME)
     saved = (tmp_path / "overswarm-ports.nft").read_text()
     assert saved.split() == f"table {NAME} {{ chain user {{ tcp dport 81 drop }} }}".split()

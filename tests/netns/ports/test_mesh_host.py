@@ -61,26 +61,6 @@ def test_the_ingress_subnet_does_not_hide_a_network_of_the_site(ingress: Ingress
 
 
 @pytest.mark.long
-def test_connections_of_an_earlier_release_keep_their_route_until_they_end(ingress) -> None:
-    one, client = ingress.pair.one, ingress.client
-    ingress.task(ingress.pair.two, TASK, "task")
-    ingress.record(ingress.pair.two, TASK)
-    one.sh(f"""nft 'table ip earlier {{ chain ports {{
-        type nat hook prerouting priority -110; tcp dport 30081 dnat to {TASK}:8000; }}; }}'""")
-    one.call(balancers.mesh_add_earlier_route, "10.0.1.0/24")
-    assert client.call(service_traffic.hold, "198.51.100.1", 30081) == "task"
-    one.call(balancers.mesh_enter, ingress.net, "10.0.1.3/24", "fd00:1::3/64")  # as a new agent
-    one.call(balancers.mesh_look_for_earlier_connections)
-    assert "10.0.1.0" not in one.sh("ip route")
-    assert client.call(service_traffic.held)
-    assert client.call(service_traffic.ask, "198.51.100.1", 30080) == ("task", CLIENT)
-    one.ingress.remove(TASK)
-    one.call(balancers.mesh_look_for_earlier_connections)
-    assert "28534" not in one.sh("ip rule; ip -6 rule; ip route show table all")
-    assert "mark" not in one.sh("nft list table inet overswarm-mesh")
-
-
-@pytest.mark.long
 def test_the_firewall_sees_the_published_port_and_a_private_destination(ingress) -> None:
     """As under Docker. This firewall admits nothing else, and keeps its own marks."""
     one, client = ingress.pair.one, ingress.client

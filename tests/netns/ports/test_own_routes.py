@@ -95,13 +95,13 @@ def test_the_reply_route_is_the_worst_default_route_of_all_tables(site):
 
 def test_a_better_route_in_the_reply_table_is_removed(site):
     before = [default_routes(site.task, version) for version in (4, 6)]
-    earlier_release = (
+    better_routes = (
         "ip route add default via 10.0.1.1 dev eth0 onlink proto 84 table 6007;"
         "ip -6 route add default via fe80::1 dev eth0 proto 84 table 6007"
     )
     for change in (
-        earlier_release,  # after a downgrade
-        f"ip route flush table 6007; ip -6 route flush table 6007; {earlier_release}",
+        better_routes,
+        f"ip route flush table 6007; ip -6 route flush table 6007; {better_routes}",
         "ip route replace default dev tun0 table 6007",
         "ip -6 route replace default via fd77::2 table 6007",
         "ip route add blackhole default table 6007; ip -6 route add prohibit default table 6007",

@@ -170,25 +170,6 @@ def mesh_forget(address: str) -> None:
     endpoints("put_peer", address, None)
 
 
-def mesh_add_earlier_route(subnet: str) -> None:
-    """Keep the host's route to the ingress network, as the first releases did."""
-    from agent.dataplane.plan.objects import MESH
-    from agent.ports.mesh_links import route_to_router
-
-    def add(node: Any) -> None:
-        route = route_to_router(ipaddress.ip_network(subnet), 254)
-        node.mesh._ends[MESH][route.key] = route
-        node.mesh.check()
-
-    planes[-1].call("_call", add)
-
-
-def mesh_look_for_earlier_connections() -> None:
-    """Have the mesh do now what it does once a minute."""
-    _meshes[-1]._ingress.earlier._checked -= 3600
-    mesh_refresh()
-
-
 def mesh_refresh() -> None:
     """Have the mesh look at everything again."""
     _meshes[-1]._next_poll = 0.0

@@ -220,7 +220,7 @@ def plane_new_macs() -> dict[str, str]:
 
 def pause_path_probes() -> None:
     """Keep background probes from changing the path MTUs of a test."""
-    planes[-1].plane._paths._probers.paused = True
+    planes[-1].plane._paths._is_paused = True
 
 
 def plane_stop() -> None:

@@ -75,7 +75,7 @@ class PortHost:
         self.balancer = Balancer(plane)
         self.held = HeldPorts(self.keeper, run_dir)
         self.clients = ClientFilter(plane, run_dir)
-        self.clients.load(has_networks=False)
+        self.clients.load()
         self.ports = HostPorts(plane, self.balancer, self.held)
         self.mesh = RoutingMesh(
             plane,

@@ -25,7 +25,6 @@ from agent.dataplane.model import (
 from agent.dataplane.plan.objects import (
     ENCRYPTION,
     FORWARDING,
-    HOST_IPSEC,
     ISOLATION,
     MESH,
     OUTBOUND,
@@ -64,7 +63,6 @@ class FakeKernel:
         self.scopes: dict[str, dict[Key, KernelObject]] = {
             scope: {} for scope in (TUNNEL, OUTBOUND, FORWARDING, ISOLATION, ENCRYPTION, MESH)
         }
-        self.scopes[HOST_IPSEC] = {}
         self.bridge_names: set[str] = set()
         self.firewalld = False
         self.copies = True
@@ -114,7 +112,6 @@ class FakeKernel:
         return RouterLinks(
             {item.endpoint_id for item in held if isinstance(item, VethPort)},
             {item.ifname for item in held if isinstance(item, VxlanDevice)},
-            set(),
         )
 
     def remove_router(self, name: str) -> None:
@@ -207,7 +204,7 @@ class FakeKernel:
     def remove_ipsec_namespace(self) -> None:
         self.scopes.pop(names.IPSEC_SCOPE, None)
 
-    def open_probe_device(self, vni: int) -> None:
+    def open_probe_device(self) -> None:
         pass
 
     def close_probe_device(self) -> None:

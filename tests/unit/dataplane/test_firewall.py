@@ -29,16 +29,13 @@ TABLES = [
 
 
 def test_the_previous_release_recognises_the_tables() -> None:
-    """These are the digests of 0.2.0.
-
-    With any other, an upgrade and the way back replace that table.
-    """
+    """With any other digest, an upgrade and the way back replace that table."""
     digests = [
-        "780d2daafbe2c9ec",  # but for this one, which now admits errors about the MTU
+        "780d2daafbe2c9ec",
         "6666c0a97b704632",
         "0017ae5392737c79",
-        "30e0fa8812aa2384",  # and this one, which now guards the loopback addresses
-        "1e13f54e6142ee55",  # and this one, which now counts what it drops
+        "30e0fa8812aa2384",
+        "1e13f54e6142ee55",
         "cae0a7041ecda8bf",
         "e7fa3479a1c72c1d",
     ]

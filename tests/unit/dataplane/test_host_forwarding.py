@@ -95,25 +95,6 @@ def test_an_engine_that_started_later_keeps_its_forwarding(
     assert len(kernel.scopes[FORWARDING]) == 1
 
 
-def test_a_host_that_0_11_has_closed_stays_closed_through_a_flush(kernel: Any, tmp_path) -> None:
-    """A Docker that started after that release has set no policy of its own."""
-    table = firewall.closed_table([4], inherited=[4])
-    kernel.bridge_names = {"docker0"}
-    for remains in ([table], []):
-        kernel.scopes[FORWARDING] = keyed(remains)
-        turn_on(kernel)
-        control = ForwardingControl(PlanRunner(kernel), tmp_path)
-        control.enable((4,))
-        assert found(kernel, PlannedTable) == [table]
-    control.disable()
-    assert kernel.forwards(4)
-    assert found(kernel, PlannedTable)
-    kernel.bridge_names = set()
-    control.disable()
-    assert kernel.scopes[FORWARDING] == {}
-    assert not list(tmp_path.iterdir())
-
-
 def test_other_firewalls_accept_our_packets_while_there_are_some(
     control: ForwardingControl, kernel: Any
 ) -> None:
@@ -144,8 +125,8 @@ def test_another_firewall_that_fails_does_not_prevent_forwarding(
     assert control.repair().failures == ("iptables failed",) * len(iptables.MATCHES)
 
 
-def test_a_table_of_0_11_in_a_saved_ruleset_decides_nothing(control, kernel: Any) -> None:
-    kernel.scopes[FORWARDING] = keyed([firewall.closed_table([4], inherited=[4])])
+def test_a_table_in_a_saved_ruleset_decides_nothing(control, kernel: Any) -> None:
+    kernel.scopes[FORWARDING] = keyed([firewall.closed_table([4])])
     control.enable((4,))
     turn_on(kernel)
     control.repair()

@@ -5,9 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.dataplane.plan.mesh_task_rules import OUTBOUND_MARK
-from agent.dataplane.plan.reply_rules import MIN_TASK_PRIORITY, own_rules, wanted_rules
-from agent.linux.rtnetlink import RT_TABLE_LOCAL, RT_TABLE_MAIN, Rule
+from agent.dataplane.plan.reply_rules import MIN_TASK_PRIORITY, wanted_rules
+from agent.linux.rtnetlink import RT_TABLE_LOCAL, Rule
 
 
 def priorities(theirs, *, may_route=True, local=0):
@@ -40,8 +39,3 @@ def test_they_do_not_move_ahead_of_the_local_table():
 
 def test_an_ordinary_task_has_one_fixed_rule():
     assert priorities([100], may_route=False) == [6007]
-
-
-def test_the_rule_of_earlier_releases_is_ours():
-    old = Rule(version=4, table=RT_TABLE_MAIN, priority=6006, mark=OUTBOUND_MARK, mask=2**32 - 1)
-    assert own_rules([old, Rule(version=4, table=RT_TABLE_MAIN, priority=6006)]) == {old}

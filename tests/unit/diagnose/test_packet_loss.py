@@ -9,6 +9,7 @@ import pytest
 
 from agent.dataplane import paths
 from agent.dataplane.kernel import packet_loss
+from agent.dataplane.kernel.path_probe import PathProber
 from swarm.model import (
     Annotations,
     Network,
@@ -228,7 +229,7 @@ async def test_a_node_counts_on_a_limited_number_of_paths(extra, counted, monkey
     async def count_loss(*_):
         return packet_loss.Loss(48)
 
-    monkeypatch.setattr(paths.Probers, "count_loss", count_loss)
+    monkeypatch.setattr(paths, "count_loss", count_loss)
     peers = range(paths.MAX_COUNTED_PATHS + extra)
-    losses = await paths.Paths(None, None, None, None)._count_losses(peers)
+    losses = await paths._count_losses(PathProber, peers)
     assert losses == dict.fromkeys(peers, (counted, 0))

@@ -118,7 +118,7 @@ def _with_range(first, count):
     return EndpointRecord(name="c", endpoint_ip="10.1.0.3", ingress_ports=ports)
 
 
-def test_ranges_are_merged_only_where_older_nodes_would_reject_the_record():
+def test_ranges_are_merged_only_beyond_the_limit_of_listed_ports():
     listed, merged = _with_range(10000, 1023), _with_range(10000, 1024)
     assert len(listed.encode()) > 8000
     assert len(merged.encode()) < 100
@@ -132,7 +132,7 @@ def test_an_excessive_range_is_rejected(first, count):
         decode_endpoint_untrusted(_with_range(first, count).encode())
 
 
-def test_older_nodes_and_engines_take_a_fallback_for_a_plain_container() -> None:
+def test_engines_take_a_fallback_for_a_plain_container() -> None:
     record = replace(FULL, fallback=True)
     assert decode_endpoint_untrusted(record.encode()) == record
     plain = EndpointRecord(name=FULL.name, endpoint_ip=FULL.endpoint_ip)

@@ -27,9 +27,9 @@ def message(clients, **fields):
     return WatchPortsResponse(services={"db": {"ports": [port], "client_lists": [clients]}})
 
 
-def started(run_dir, *, has_networks=False):
+def started(run_dir):
     clients = ClientFilter(None, run_dir)
-    clients.load(has_networks=has_networks)
+    clients.load()
     return clients.directory
 
 
@@ -40,18 +40,14 @@ def service(directory, tasks=(TASK,)):
 
 def test_a_port_stays_closed_until_its_list_is_known(tmp_path):
     assert not service(started(tmp_path)).claims()
-    directory = started(tmp_path, has_networks=True)
+    directory = started(tmp_path)
     assert not service(directory).claims()
     assert not task_elements(service(directory))
     directory.update(message("none", in_mesh=True), {})
-    restarted = started(tmp_path, has_networks=True)
+    restarted = started(tmp_path)
     assert service(restarted).claims()[PORT].is_serving
     assert service(restarted, ()).claims()[PORT].is_current
     assert task_elements(service(restarted)).keys() == {"restricted4"}
-
-
-def test_an_upgraded_node_keeps_its_ports_without_a_manager(tmp_path):
-    assert service(started(tmp_path, has_networks=True)).claims()[PORT].is_serving
 
 
 @pytest.mark.parametrize("news", [WatchPortsResponse(complete=True), message("any", retired=True)])
