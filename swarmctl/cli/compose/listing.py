@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
@@ -17,7 +18,6 @@ from swarmctl.cli.compose.group import project_option, selected_project, service
 from swarmctl.cli.compose.project import project_overview, select_services
 from swarmctl.cli.compose.tasks import CURRENT_STATES, Replica, replicas_of
 from swarmctl.cli.parsing.options import FORMAT_HELP, flag, option, parse_filters, repeatable
-from swarmctl.cli.printing.fitting import fit_terminal
 from swarmctl.cli.printing.output import (
     ID_LENGTH,
     Labels,
@@ -128,9 +128,21 @@ def ps(
     elif form == "table":
         if not states and not filters:
             rows = _with_idle_services(rows, selected, all_replicas)
-        print_list(rows if no_trunc else fit_terminal(rows, _COLUMNS), _COLUMNS, form=form)
+        _print_table(rows, no_trunc=no_trunc)
     else:
         print_list(rows, {}, form=form)
+
+
+def _print_table(rows: Sequence[Row], *, no_trunc: bool) -> None:
+    if no_trunc or not sys.stdout.isatty():
+        print_list(rows, _COLUMNS, form="table")
+        return
+    import shutil
+
+    from swarmctl.cli.printing.fitting import fit_table  # slow to import
+
+    width = shutil.get_terminal_size().columns
+    print("\n".join(fit_table(rows, _COLUMNS, width, names=("Replica", "Node"))))
 
 
 def _with_idle_services(

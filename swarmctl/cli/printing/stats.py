@@ -6,10 +6,11 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swarm.errors import SwarmError, UnavailableError
-from swarmctl.cli.printing.output import ID_LENGTH, print_list, print_warning, printable
+from swarmctl.cli.printing.output import ID_LENGTH, Row, print_list, print_warning
 
 if TYPE_CHECKING:
     from swarm.client import Client
@@ -34,8 +35,7 @@ _HEADINGS: Final = COLUMNS | {"ID": "CONTAINER ID", "CPUPerc": "CPU %", "CPULimi
 _DISPENSABLE: Final = ("MemPerc", "BlockIO", "PIDs")
 """The columns that a narrow terminal loses, in that order."""
 _NAMES: Final = ("Replica", "Node")
-_MIN_NAME: Final = 8
-_GAP: Final = "  "
+_MIN_HEIGHT: Final = 3
 _CLEAR: Final = "\x1b[H\x1b[J"
 
 
@@ -94,11 +94,8 @@ def _show(usage: Usage, options: StatsOptions, *, warned: Sequence[str]) -> None
         print(_CLEAR, end="")
     if is_default and sys.stdout.isatty() and not options.no_trunc:
         width, height = shutil.get_terminal_size()
-        lines = fit_table(rows, width)
-        if is_live:
-            warning_lines = sum(len(f"Warning: {text}") // width + 1 for text in usage.problems)
-            lines = crop(lines, height - warning_lines - 1)
-        print("\n".join(lines))
+        warning_lines = sum(len(f"Warning: {text}") // width + 1 for text in usage.problems)
+        print("\n".join(table_lines(rows, width, height - warning_lines - 1 if is_live else None)))
     else:
         print_list(rows, COLUMNS if is_default else _HEADINGS, form=options.form)
     sys.stdout.flush()
@@ -107,43 +104,24 @@ def _show(usage: Usage, options: StatsOptions, *, warned: Sequence[str]) -> None
             print_warning(problem)
 
 
-def fit_table(rows: Sequence[Mapping[str, str]], width: int) -> list[str]:
-    """Return the lines of the default table for a terminal.
+def table_lines(rows: Sequence[Row], width: int, height: int | None = None) -> list[str]:
+    """Return the default table for a terminal. A ``height`` keeps its headings on the screen."""
+    from swarmctl.cli.printing.fitting import fit_table  # slow to import
 
-    To fit ``width``, it loses spaces, then the dispensable columns, and then parts of long names.
-    """
-    cells = {
-        key: [heading, *(printable(row[key]) for row in rows)] for key, heading in COLUMNS.items()
-    }
-    widths = {key: max(map(len, column)) for key, column in cells.items()}
-
-    def is_too_wide() -> bool:
-        return sum(widths.values()) + len(_GAP) * (len(widths) - 1) > width
-
-    if is_too_wide():
-        for key in cells.keys() - _NAMES:
-            cells[key] = [text.replace(" / ", "/") for text in cells[key]]
-            widths[key] = max(map(len, cells[key]))
-    for key in _DISPENSABLE:
-        if is_too_wide():
-            del widths[key]
-    while is_too_wide() and widths[longest := max(_NAMES, key=widths.__getitem__)] > _MIN_NAME:
-        widths[longest] -= 1
-    columns = [[_fit(text, size) for text in cells[key]] for key, size in widths.items()]
-    return [_GAP.join(line).rstrip() for line in zip(*columns, strict=True)]
-
-
-def _fit(text: str, width: int) -> str:
-    """Pad a cell, or shorten it in the middle: the end of a name tells replicas and nodes apart."""
-    if len(text) <= width:
-        return text.ljust(width)
-    end = width // 2
-    return f"{text[: width - end - 1]}…{text[-end:]}"
-
-
-def crop(lines: list[str], height: int) -> list[str]:
-    """Limit a table to ``height`` lines, so that its headings stay on the screen."""
-    kept = max(height - 1, 2)
-    if len(lines) <= kept + 1:
+    if height is not None:
+        height = max(height, _MIN_HEIGHT)
+    shown = rows[:height]
+    fit = partial(fit_table, width=width, names=_NAMES, dispensable=_DISPENSABLE, gap=2)
+    lines = fit(shown, COLUMNS)
+    if len(lines) > len(shown) + 1:
+        tight = fit([_without_spaces(row) for row in shown], _without_spaces(COLUMNS))
+        if len(tight) == len(shown) + 1:
+            lines = tight
+    if height is None or len(lines) <= height:
         return lines
-    return [*lines[:kept], f"… and {len(lines) - kept} more tasks; --no-stream lists all"]
+    return [*lines[: height - 1], f"… {len(rows)} tasks in all; --no-stream lists them"]
+
+
+def _without_spaces(row: Row) -> dict[str, str]:
+    """Tighten pairs of figures, which often lets each task keep to one line of 80 columns."""
+    return {key: row[key].replace(" / ", "/") for key in COLUMNS}

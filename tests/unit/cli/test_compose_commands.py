@@ -7,11 +7,11 @@ import re
 import pytest
 
 from swarm.errors import NotFoundError
-from swarmctl.cli.compose.listing import _count_states, _row, _with_idle_services
+from swarmctl.cli.compose.listing import _count_states, _print_table, _row, _with_idle_services
 from swarmctl.cli.compose.project import select_services
 from swarmctl.cli.compose.tasks import Replica
 from swarmctl.cli.main import invoke
-from swarmctl.cli.printing.fitting import fit_terminal
+from swarmctl.cli.printing.fitting import fit_table
 
 TIME = "2001-01-01T00:00:00Z"
 
@@ -93,16 +93,40 @@ def test_an_unknown_service_gets_a_suggestion(name, advice):
         select_services(services, [name])
 
 
-def test_only_a_terminal_gets_wrapped_cells(monkeypatch):
-    rows, columns = [{"a": "short", "b": "Up 3 days\n(healthy)"}], {"a": "A", "b": "B"}
-    monkeypatch.setenv("COLUMNS", "22")
-    monkeypatch.setattr("sys.stdout.isatty", lambda: False)
-    assert fit_terminal(rows, columns) == rows
-    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    assert fit_terminal(rows, columns) == [
-        {"a": "short", "b": "Up 3"},
-        {"a": "", "b": "days?(healthy)"},
+@pytest.mark.parametrize(
+    ("is_terminal", "no_trunc", "is_wrapped"),
+    [(True, False, True), (True, True, False), (False, False, False)],
+)
+def test_only_a_terminal_gets_wrapped_cells(monkeypatch, capsys, is_terminal, no_trunc, is_wrapped):
+    row = {"Replica": "a-long-service-12", "Node": "w1", "Status": "Up 3 days (healthy)"}
+    monkeypatch.setenv("COLUMNS", "55")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
+    _print_table([row | {"Release": 7, "Ports": ""}], no_trunc=no_trunc)
+    wrapped = [
+        "NAME                NODE   STATUS       RELEASE   PORTS",
+        "a-long-service-12   w1     Up 3 days    7",
+        "                           (healthy)",
     ]
+    plain = [
+        "NAME                NODE   STATUS                RELEASE   PORTS",
+        "a-long-service-12   w1     Up 3 days (healthy)   7",
+    ]
+    assert capsys.readouterr().out.splitlines() == (wrapped if is_wrapped else plain)
+
+
+def test_cells_stay_text_and_wide_characters_align():
+    rows = [{"a": "\u6771\u4eac", "b": "[/b] [red]x :smile:"}, {"a": "x", "b": "\x1b[2J\n"}]
+    assert fit_table(rows, {"a": "A", "b": "B"}, 80, names=()) == [
+        "A      B",
+        "\u6771\u4eac   [/b] [red]x :smile:",
+        "x      ?[2J?",
+    ]
+
+
+def test_a_name_that_leaves_no_room_is_wrapped_and_nothing_is_lost():
+    lines = fit_table([{"a": "x" * 30, "b": "y" * 12}], {"a": "A", "b": "B"}, 30, names=["a"])
+    assert max(map(len, lines)) <= 30
+    assert ["".join(lines).count(letter) for letter in "xy"] == [30, 12]
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from swarm.model import (
 from swarm.reports.facts import Facts
 from swarm.reports.stats import MAX_MEASURED, TaskStats
 from swarmctl.cli.printing import stats as printing
-from swarmctl.cli.printing.stats import Selected, StatsOptions, crop, fit_table, print_stats
+from swarmctl.cli.printing.stats import Selected, StatsOptions, print_stats, table_lines
 from swarmctl.diagnose.nodes import Answer
 from swarmctl.stats import collect, figures
 
@@ -131,16 +131,28 @@ def test_a_full_node_gets_several_questions():
 def test_the_table_fits_its_terminal():
     tasks = [task(12, "cloud-frankfurt-07\x1b[2J", name="a-project_a-long-service")]
     rows = collect(Nodes(), tasks).rows
-    assert fit_table(rows, 80) == [
-        "NAME         NODE          CPU %/LIMIT   MEM USAGE/LIMIT    NET I/O     RESTARTS",
-        "a-pro…ce.12  cloud…07?[2J  123.45%/150%  123.4MiB/7.772GiB  1MB/1.23kB  12",
+    narrow = table_lines(rows, 100)
+    assert max(map(len, narrow)) <= 100
+    assert [" ".join(line.split()) for line in narrow[-2:]] == [
+        "a-project_a-long-service.12 cloud-frankfurt-07?[2J 123.45% / 123.4MiB / 1MB / 12",
+        "150% 7.772GiB 1.23kB",
     ]
-    wide = fit_table(rows, 200)
+    assert table_lines(collect(Nodes(), [task(1, "worker-1", name="shop_web")]).rows, 80) == [
+        "NAME        NODE      CPU %/LIMIT   MEM USAGE/LIMIT    NET I/O     RESTARTS",
+        "shop_web.1  worker-1  123.45%/150%  123.4MiB/7.772GiB  1MB/1.23kB  1",
+    ]
+    wide = table_lines(rows, 200)
     assert wide[0].endswith("MEM %  NET I/O       BLOCK I/O    PIDS  RESTARTS")
     assert wide[1].startswith("a-project_a-long-service.12  cloud-frankfurt-07?[2J  123.45% / ")
-    assert len(fit_table(rows, 1)) == 2
-    assert crop(list("habc"), 4) == list("habc")
-    assert crop(list("habcd"), 4) == [*"hab", "… and 2 more tasks; --no-stream lists all"]
+
+
+def test_a_live_table_keeps_its_headings_on_the_screen():
+    rows = collect(Nodes(), map(task, range(1, 5))).rows
+    whole = table_lines(rows, 200)
+    assert table_lines(rows, 200, 5) == whole
+    more = "… 4 tasks in all; --no-stream lists them"
+    assert table_lines(rows, 200, 4) == [*whole[:3], more]
+    assert table_lines(rows, 200, -1) == [*whole[:2], more]
 
 
 def test_the_stream_outlasts_an_outage_and_warns_once(monkeypatch, capsys):
