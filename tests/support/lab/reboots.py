@@ -10,13 +10,14 @@ from swarmctl.lab.cluster import Lab
 
 
 def cut_power(lab: Lab, names: Sequence[str]) -> None:
-    """Cut the power of hosts with engines, and start their daemons again. Only their disks stay.
+    """Cut the power of hosts, and start their daemons again. Only their disks stay.
 
-    The caller starts the engines.
+    The caller starts any engines.
     """
     state = lab.state
     for name in names:
-        state.engine_socket(name).unlink()  # Otherwise, its containers would be removed.
+        # Otherwise, the engine's containers would be removed.
+        state.engine_socket(name).unlink(missing_ok=True)
     for name in names:
         processes.kill_all(state, name)
     for name in names:

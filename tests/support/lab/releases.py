@@ -37,6 +37,7 @@ V0_12 = "2896ed31"
 V0_13 = "2cfb66c5"
 LAST = V0_13
 
+_WITHOUT_PROCESS_GROUP = {V0_1_INITIAL, V0_1, V0_2, V0_3, V0_4, V0_5}
 _UNKNOWN_OPTIONS = {V0_1_INITIAL: ("--engine", "--api-addr", "--share")}
 """What the lab passes to daemons, and a release does not know."""
 
@@ -74,6 +75,11 @@ class Release:
         result = lab.run(host, *self.python, "-c", main, *words)
         assert result.returncode == 0, result.stderr
         return result.stdout
+
+    def process(self, lab: Lab, host: str, *words: str) -> str:
+        """Run a command that is now under ``swarm process``, which must succeed."""
+        group = () if self.commit in _WITHOUT_PROCESS_GROUP else ("process",)
+        return self.swarm(lab, host, *group, *words)
 
     @contextmanager
     def daemons(self) -> Iterator[None]:
