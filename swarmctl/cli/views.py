@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from swarm.compat_messages import is_refusal, names_old_version, reports_clone
 from swarm.contract import AGENT_VERSION_LABEL
-from swarm.errors import NotFoundError, UnimplementedError
+from swarm.errors import NotFoundError
 from swarm.util.port_ranges import MAX_LISTED_PORTS, show_ranges
 from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
 from swarmctl.cli.printing import compat_output
@@ -216,7 +216,7 @@ def _old_version(api: Api, service: Row) -> str:
         return ""  # A report costs as much as a plan.
     try:
         report = api.get(path("services", service["ID"], "rollout"))
-    except (NotFoundError, UnimplementedError):
+    except NotFoundError:
         return ""
     return str(report.get("oldVersion", {}).get("text", ""))
 

@@ -67,8 +67,7 @@ async def _serve(server: ApiServer, on_retired: Callable[[], None]) -> None:
 
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, on_signal)
-    # Retire if the daemon crashes, so that clients queue on the socket until it restarts. The PID
-    # is not a flag, because a downgrade starts an older API process that would reject it.
+    # Retire if the daemon crashes, so that clients queue on the socket until it restarts.
     if parent := os.environ.get("SWARM_API_PARENT"):
         try:
             ended = libc.pidfd_open(int(parent))

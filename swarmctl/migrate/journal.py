@@ -78,8 +78,6 @@ class Record:
 class Plan:
     """A host's migration plan, with a snapshot of its workloads before the migration.
 
-    It is stored separately from the record, so that older releases can still read the record.
-
     Attributes:
         before: the inventory at the start of the migration.
         before_undo: the inventory at the start of an undo.

@@ -54,7 +54,6 @@ class Rehearsal:
         """Fetch the workload that the managers have for this worker.
 
         Return None if they cannot describe it, as Docker's cannot.
-        Compatibility with 0.5 and earlier: their managers cannot either.
         """
         credentials = drain.worker_credentials(Journal(self.docker.root()).swarm_dir)
         try:

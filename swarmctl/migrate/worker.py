@@ -34,8 +34,7 @@ def check(journal: Journal, managers: list[str], plan: Plan, *, force: bool) -> 
     except UnimplementedError:
         raise PreconditionError(
             "this host is a worker, and the swarm's managers are still Docker's: run 'swarm"
-            f" migrate' on one of them first ({', '.join(managers)}). If that is done, upgrade"
-            " Overswarm there"
+            f" migrate' on one of them first ({', '.join(managers)})"
         ) from None
     plan.drains = not plan.adopts
     holds_socket = any(container.has_socket for container in plan.kept)

@@ -37,8 +37,7 @@ _MAX_FILE: Final = 1 << 30
 
 _NEXT_STEPS: Final = """\
 Workers reconnect within a minute:
-see 'swarm node ls'. On a node that does not, such as a former manager or one
-with Overswarm 0.5 or earlier, run:
+see 'swarm node ls'. On a node that does not, such as a former manager, run:
 
     {reconnect}
 

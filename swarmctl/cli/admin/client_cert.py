@@ -12,7 +12,7 @@ import click
 
 from swarm.api.overswarm.v1 import local_pb2, scheduler_pb2
 from swarm.client import Client
-from swarm.errors import HostError, PreconditionError
+from swarm.errors import HostError
 from swarm.identity.authority import new_key_and_csr
 from swarm.identity.certs import is_renewable
 from swarmctl.cli.parsing.groups import Group, for_each
@@ -83,12 +83,6 @@ def create(
     )
     answer = client.client_certificates.CreateClientCertificate(request)
     can_renew = not docker and is_renewable(answer.certificate)
-    if no_renew and can_renew:
-        # Compatibility with 0.7 and earlier: such a leader ignores the request's no_renew.
-        _revoke(client, name)
-        raise PreconditionError(
-            "the leader is too old for --no-renew: upgrade the managers to Overswarm 0.8"
-        )
     directory.mkdir(mode=stat.S_IRWXU, parents=True, exist_ok=True)
     for file, content, mode in (
         ("key.pem", key, 0o600),

@@ -8,7 +8,6 @@ from typing import Final
 
 import click
 
-from swarm.errors import UnimplementedError
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.printing.output import print_list, print_warning
 from swarmctl.cli.views import hostname
@@ -37,11 +36,8 @@ def print_effects(api: Api, host: str | None, node_id: str) -> None:
     from swarm.api.overswarm.v1 import slots_pb2  # slow to import
     from swarm.client import connect
 
-    try:
-        with connect(host) as client:
-            answer = client.slots.ExplainDrain(slots_pb2.ExplainDrainRequest(node_id=node_id))
-    except UnimplementedError as error:
-        raise UnimplementedError("--dry-run needs Overswarm 0.4: upgrade the managers") from error
+    with connect(host) as client:
+        answer = client.slots.ExplainDrain(slots_pb2.ExplainDrainRequest(node_id=node_id))
     hostnames = {node["ID"]: hostname(node) for node in api.get("/nodes")}
     rows = [
         {

@@ -8,7 +8,7 @@ import click
 
 from swarm.api.overswarm.v1.slots_pb2 import CheckMoveRequest, FollowSuccessorRequest
 from swarm.client import Client
-from swarm.errors import NotFoundError, PreconditionError, UnimplementedError
+from swarm.errors import NotFoundError, PreconditionError
 from swarm.model import Node, Service, SlotHome
 from swarm.reports.restore import is_lost, replace_command
 from swarm.scheduler.constraints import satisfies
@@ -20,7 +20,7 @@ from swarm.util.lookup import lookup
 from swarmctl.cli.parsing.completion import complete_nodes
 from swarmctl.cli.parsing.options import flag, pass_client
 from swarmctl.cli.printing.output import print_warning, printable
-from swarmctl.cli.services.move_check import check_move, refuse_or_warn
+from swarmctl.cli.services.move_check import refuse_or_warn
 from swarmctl.cli.services.move_data import data_objections, data_of
 from swarmctl.text import listed
 
@@ -54,7 +54,7 @@ def replace(client: Client, lost: str, successor: str, force: bool) -> None:
         for home in own or [SlotHome(slot=1)]:
             sources.update(data_of(service, home, new, has_run=has_run))
     question = CheckMoveRequest(lost_node_id=old, node_id=new.id)
-    objections = list(check_move(client, question).objections)
+    objections = list(client.slots.CheckMove(question).objections)
     remedies = [_remedy(moving, old, new)] if objections else []
     if lacks := data_objections(client, new, sources):
         objections += lacks
@@ -66,10 +66,7 @@ def replace(client: Client, lost: str, successor: str, force: bool) -> None:
         names -= removed
     for name in sorted(names):
         request = FollowSuccessorRequest(service=name, lost_node_id=old, successor_id=new.id)
-        try:
-            client.slots.FollowSuccessor(request)
-        except UnimplementedError as error:  # Compatibility with 0.11 and earlier
-            raise PreconditionError("upgrade the managers to Overswarm 0.12 first") from error
+        client.slots.FollowSuccessor(request)
         click.echo(printable(f"{name} moves to {new.hostname}"))
     if not names:
         click.echo(f"Nothing is pinned to {old}, and it is the home of no replica.")
@@ -140,6 +137,7 @@ def _find_successor(name: str, nodes: Sequence[Node]) -> Node:
 def _warnings(service: Service, old: Node, new: Node, moved: Collection[str]) -> Iterator[str]:
     spec = service.spec
     name = spec.annotations.name
+    # Stored data: an old pin has no label, and may be the user's own constraint.
     if pin_of(spec) == old.id and PINNED_NODE not in spec.annotations.labels:
         yield f"{name} is from an older release: if its Compose file names {old.id}, change it"
     if name in moved and spec.replicated and not restart_policy_of(spec.task).after_failure:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from graphlib import TopologicalSorter
 from secrets import token_hex
 from typing import Final
@@ -14,10 +14,9 @@ from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.api.overswarm.v1 import projects_pb2 as pb
 from swarm.contract import SCHEDULER_LABEL
 from swarm.docker.convert import to_json
-from swarm.errors import NotFoundError, PreconditionError, UnimplementedError
+from swarm.errors import NotFoundError, PreconditionError
 from swarm.reports.rollout import RolloutKind, RolloutPhase, RolloutReport, SlotPhase
 from swarmctl.cli.compose.deployed import DeployedProject
-from swarmctl.cli.deploy.lock import old_manager_advice
 from swarmctl.cli.deploy.rollout import Rollout
 from swarmctl.cli.deploy.state import read_state
 from swarmctl.cli.deploy.stopping import Stopper
@@ -41,7 +40,7 @@ def stop_services(project: DeployedProject, names: Collection[str], timeout: flo
 
     def order(service_id: str) -> None:
         project.lock.check()
-        with contextlib.suppress(NotFoundError), old_managers_refused("stop a service"):
+        with contextlib.suppress(NotFoundError):
             project.client.projects.StopService(pb.StopServiceRequest(service_id=service_id))
 
     ids = {name: [project.services[name]["ID"]] for name in names}
@@ -86,15 +85,6 @@ def start_services(
     ).run(timeout)
 
 
-@contextlib.contextmanager
-def old_managers_refused(goal: str) -> Iterator[None]:
-    """Explain the error of managers that are too old for the requests in the block."""
-    try:
-        yield
-    except UnimplementedError as error:  # Compatibility with 0.12 and earlier
-        raise PreconditionError(f"cannot {goal}, because {old_manager_advice(error)}") from error
-
-
 class _Requester:
     """Asks the managers to start or restart the services of a rollout."""
 
@@ -107,13 +97,12 @@ class _Requester:
         self._project.lock.check()
         projects = self._project.client.projects
         service_id = self.cluster.services[step.service.name].id
-        with old_managers_refused(f"{step.action} a service"):
-            if step.action is Action.START:
-                projects.StartService(pb.StartServiceRequest(service_id=service_id))
-            else:
-                request_id = self._request_id + service_id
-                request = pb.RestartServiceRequest(service_id=service_id, request_id=request_id)
-                projects.RestartService(request)
+        if step.action is Action.START:
+            projects.StartService(pb.StartServiceRequest(service_id=service_id))
+        else:
+            request_id = self._request_id + service_id
+            request = pb.RestartServiceRequest(service_id=service_id, request_id=request_id)
+            projects.RestartService(request)
         return True
 
     def leaves_alone(self, _step: Step, /) -> bool:

@@ -13,7 +13,6 @@ from swarm.errors import SwarmError
 from swarm.reports.facts import Question
 from swarm.reports.volumes import MAX_REMOVED, ProjectVolume, ProjectVolumesQuestion
 from swarmctl.cli.compose.deployed import DeployedProject
-from swarmctl.cli.compose.running import old_managers_refused
 from swarmctl.cli.printing.output import print_list, print_warning
 from swarmctl.cli.services.wait import POLL_INTERVAL
 from swarmctl.deploy.project_volumes import VolumeChoice
@@ -22,18 +21,12 @@ from swarmctl.text import printable
 
 
 class Volumes:
-    """The volumes of a project. Creating this asks the nodes for them.
-
-    Raises:
-        PreconditionError: a manager is too old to have volumes removed.
-    """
+    """The volumes of a project. Creating this asks the nodes for them."""
 
     def __init__(self, project: DeployedProject, choice: VolumeChoice) -> None:
         self._project = project
         self._choice = choice
         self._client = project.client
-        with old_managers_refused("remove volumes"):  # An empty request changes nothing.
-            self._client.projects.ForgetHomes(pb.ForgetHomesRequest())
         self._nodes = Nodes(self._client)
         self._answers = self._ask()
 
@@ -138,8 +131,6 @@ class Volumes:
 
 
 def _why(answer: Answer) -> str:
-    if answer.is_too_old:
-        return "its release cannot remove volumes; upgrade it, or use 'docker volume rm' there"
     if answer.unasked:
         return f"{answer.error}; use 'docker volume rm' there"
     return f"{answer.error}; run this command again when it is back, or remove the node"

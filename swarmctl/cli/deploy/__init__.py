@@ -30,7 +30,5 @@ a report (``docs/reference/faults.md``):
 5. ``Watch.observe`` in ``watch`` decides whether the deployment continues, has succeeded or has
    failed. ``order`` says when each service is submitted, and when its crashes are excused.
 
-The managers of Docker and of earlier releases send no reports, so
-:mod:`swarmctl.cli.services.compat_rollout` guesses one. Status messages are meant for people: only
-:mod:`swarm.compat_messages` reads facts from them, where such managers record a fact nowhere else.
+Status messages are meant for people: only :mod:`swarm.compat_messages` reads facts from them.
 """

@@ -22,7 +22,7 @@ from swarm.docker.convert import Json
 from swarm.errors import HostError, InvalidArgumentError
 from swarm.ssh.address import is_remote
 from swarmctl.cli.api import Api
-from swarmctl.cli.deploy import compat_compose
+from swarmctl.cli.deploy import compose_forms
 from swarmctl.cli.deploy.mount_files import is_own
 from swarmctl.cli.deploy.proxies import proxy_variables
 from swarmctl.cli.deploy.replaced_env import refuse_includes, refuse_readers
@@ -189,7 +189,7 @@ class Compose:
     def _complete(self, config: Json, probe: Json) -> None:
         """Remove the differences between the outputs of Compose's releases."""
         if isinstance(probe["command"], str) or self._prints_yaml:
-            compat_compose.complete(config, self.active_services(), self._read_variables)
+            compose_forms.complete(config, self.active_services(), self._read_variables)
         # Compose 2 leaves out the value false, and later releases leave out true.
         creates_by_default = "create_host_path" not in probe["volumes"][0].get("bind", {})
         for service in (config.get("services") or {}).values():
@@ -245,7 +245,7 @@ class Compose:
         words = [*arguments, "config", "--format=json", *options]
         output = self._output(words, stdin, environment, is_quiet=is_quiet)
         if not output.lstrip().startswith(b"{"):
-            # Compatibility with Compose 2.25.0: it prints JSON only without interpolation.
+            # Compose 2.25.0 prints JSON only without interpolation.
             self._prints_yaml = True
             name = _NAME.search(output)
             again = Selection(

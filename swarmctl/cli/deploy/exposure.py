@@ -40,7 +40,7 @@ def check_exposure(
         "exposure",
         ports=[_describe(project, service, port) for service, port in ports],
         has_ipv6=any(item.spec.ingress and item.spec.ipv6_enabled for item in networks),
-        # Compatibility with 0.13 and earlier: their servers need these two.
+        # Compatibility with 0.13: its servers need these two.
         engine_socket=cluster.engine_socket,
         node_count=len(cluster.nodes),
     )
@@ -67,7 +67,7 @@ def ask_daemon(host: str | None, **question: Any) -> Json:
     """Return the daemon's ``verdicts`` on some ports, or the ``error`` that has prevented them."""
     try:
         return dict(Api(host).call("POST", "/exposure", question))
-    except NotFoundError:  # Compatibility with 0.13 and earlier
+    except NotFoundError:  # Compatibility with 0.13: its daemons lack the route.
         return {"error": "the daemon is older than this command"}
     except SwarmError as error:
         return {"error": str(error)}
@@ -109,6 +109,6 @@ def _describe(project: Project, service: StackService, port: PortConfig) -> Json
         networks=[project.config["networks"][name] for name in definition.get("networks", ())],
         prefixes=list(map(str, _prefixes(service.spec, port))),
     )._asdict()
-    if not fields["prefixes"]:  # Compatibility with 0.13 and earlier: their servers lack the field.
+    if not fields["prefixes"]:  # Compatibility with 0.13: its servers lack the field.
         del fields["prefixes"]
     return fields

@@ -15,7 +15,7 @@ import click
 
 from swarm.api.overswarm.v1 import releases_pb2 as pb
 from swarm.client import Client
-from swarm.errors import ExhaustedError, PreconditionError, SwarmError, UnimplementedError
+from swarm.errors import ExhaustedError, PreconditionError, SwarmError
 from swarm.reports.releases import LOCK_SECONDS
 from swarmctl.text import printable
 
@@ -105,8 +105,6 @@ def lock_project(
     try:
         if not dry_run:
             lock.acquire(timeout)
-    except UnimplementedError as error:  # Compatibility with 0.12 and earlier
-        lock.why_unrecorded = old_manager_advice(error)
     except ExhaustedError as error:
         lock.why_unrecorded = str(error)
     if dry_run or lock.why_unrecorded:
@@ -119,9 +117,3 @@ def lock_project(
     finally:
         done.set()
         lock.release()
-
-
-def old_manager_advice(error: UnimplementedError) -> str:
-    """Say why the managers keep no releases. Only one that knows of releases names the others."""
-    cause = str(error) if str(error).startswith("manager ") else "a manager is too old"
-    return f"{cause}: upgrade all managers to this release"

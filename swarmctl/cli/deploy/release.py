@@ -16,12 +16,10 @@ from swarm.client import Client
 from swarm.errors import (
     ExhaustedError,
     NotFoundError,
-    PreconditionError,
     SwarmError,
-    UnimplementedError,
 )
 from swarm.ssh.session import SshError
-from swarmctl.cli.deploy.lock import ProjectLock, old_manager_advice
+from swarmctl.cli.deploy.lock import ProjectLock
 from swarmctl.cli.deploy.rollout import TRANSIENT
 from swarmctl.cli.printing.output import print_warning
 
@@ -38,14 +36,8 @@ def list_releases(client: Client, project: str) -> list[pb.Release]:
 
     Raises:
         NotFoundError: the project is not deployed.
-        PreconditionError: a manager is too old.
     """
-    try:
-        response = client.releases.ListReleases(pb.ListReleasesRequest(project=project))
-    except UnimplementedError as error:  # Compatibility with 0.12 and earlier
-        raise PreconditionError(
-            f"no releases are recorded, because {old_manager_advice(error)}"
-        ) from error
+    response = client.releases.ListReleases(pb.ListReleasesRequest(project=project))
     if not response.releases:
         raise NotFoundError(
             f"project {project} is not deployed: run 'swarm deploy', or name another one with -p"

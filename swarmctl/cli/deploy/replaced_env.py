@@ -17,7 +17,7 @@ from typing import Any
 
 from swarm.docker.convert import Json
 from swarm.errors import InvalidArgumentError
-from swarmctl.cli.deploy.compat_compose import VARIABLE
+from swarmctl.cli.deploy.compose_forms import VARIABLE
 from swarmctl.cli.deploy.selection import Selection, is_same_file
 from swarmctl.deploy.files import KINDS
 

@@ -15,7 +15,7 @@ from swarm.api.overswarm.v1.rollouts_pb2 import SupersedeRollbackTargetsRequest
 from swarm.api.overswarm.v1.slots_pb2 import ReleaseSlotRequest
 from swarm.client import Client
 from swarm.docker.convert import Json, to_json
-from swarm.errors import ConflictError, NotFoundError, PreconditionError, UnimplementedError
+from swarm.errors import ConflictError, NotFoundError, PreconditionError
 from swarm.images.reference import is_swarm_image
 from swarm.model import TaskState
 from swarm.reports.rollout import RolloutPhase, RolloutReport, SlotPhase
@@ -175,14 +175,8 @@ class Submitter:
         for service in self._find_all(others):
             if service.HasField("previous_spec"):
                 request.versions[service.id] = service.meta.version.index
-        try:
-            if request.versions:
-                self.client.rollouts.SupersedeRollbackTargets(request)
-        except UnimplementedError:  # Compatibility with 0.10 and earlier
-            print_warning(
-                "rolling back a service that this deployment leaves alone would undo an older"
-                " change: upgrade the managers to this release"
-            )
+        if request.versions:
+            self.client.rollouts.SupersedeRollbackTargets(request)
         self._has_limited_rollbacks = True
 
     def _release_requests(self, service: StackService) -> list[ReleaseSlotRequest]:

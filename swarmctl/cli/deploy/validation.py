@@ -7,7 +7,7 @@ from graphlib import TopologicalSorter
 
 from swarm.api.overswarm.v1.plans_pb2 import CheckPlanRequest, PlannedChange
 from swarm.client import Client
-from swarm.errors import ExhaustedError, UnimplementedError
+from swarm.errors import ExhaustedError
 from swarmctl.deploy.changes import as_update
 from swarmctl.deploy.files import new_files, set_file_ids
 from swarmctl.deploy.model import ClusterState, FileName, Stack
@@ -20,15 +20,14 @@ def validate(client: Client, stack: Stack, cluster: ClusterState, steps: list[St
     changes = [*_prerequisites(stack, cluster), *_services(cluster, steps)]
     if not changes:
         return
-    unchecked = "the managers cannot validate the plan, so they may refuse a part of it later"
     try:
         stack.report.errors.extend(
             client.plans.CheckPlan(CheckPlanRequest(changes=changes)).refusals
         )
-    except UnimplementedError:  # Compatibility with 0.6 and earlier
-        stack.report.warn(f"{unchecked}: upgrade them to this release")
     except ExhaustedError as error:
-        stack.report.warn(f"{unchecked}: {error}")
+        stack.report.warn(
+            f"the managers cannot validate the plan, so they may refuse a part of it later: {error}"
+        )
 
 
 def _prerequisites(stack: Stack, cluster: ClusterState) -> Iterator[PlannedChange]:

@@ -279,8 +279,8 @@ def _has_finished(slot: SlotReport) -> bool:
 def _accept_finished(report: RolloutReport, monitor: int) -> RolloutReport:
     """Count the slots that have finished as ready, because Compose allows one-off services.
 
-    Managers before 0.6, and others unless the service has the label ``overswarm.may-finish``,
-    take them for failures, which may even have paused the update.
+    Unless the service has the label ``overswarm.may-finish``, the managers take them for failures,
+    which may even have paused the update.
     """
     if report.is_job or not any(map(_has_finished, report.slots)):
         return report

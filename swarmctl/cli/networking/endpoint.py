@@ -11,7 +11,7 @@ import click
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.api.overswarm.v1 import local_pb2, networks_pb2
 from swarm.client import Client
-from swarm.errors import PreconditionError, UnimplementedError
+from swarm.errors import PreconditionError
 from swarm.settings.routes import node_routes, overlap_warning
 from swarmctl.cli.networking.lookup import all_networks, find_network
 from swarmctl.cli.networking.network import ipam_configs
@@ -239,12 +239,7 @@ def _set_policy(client: Client, request: networks_pb2.SetPolicyRequest) -> None:
     from swarmctl.policy.cluster import read_specs
     from swarmctl.warnings.policy import Fault
 
-    try:
-        network = client.subnets.SetPolicy(request).network
-    except UnimplementedError as error:
-        raise PreconditionError(
-            "the leader runs a release without network policies: upgrade all managers first"
-        ) from error
+    network = client.subnets.SetPolicy(request).network
     specs = read_specs(client, network)
     name = network.spec.annotations.name
     findings = list(specs.rules_of_network(name))

@@ -11,12 +11,11 @@ from swarm.api import codec
 from swarm.api.overswarm.v1 import rollouts_pb2
 from swarm.compat_messages import describe_old_version, split_obstacle
 from swarm.contract import ENGINE_WARNING
-from swarm.errors import NotFoundError, PreconditionError, UnimplementedError
+from swarm.errors import PreconditionError
 from swarm.model import TaskState
 from swarm.reports.rollout import RolloutKind, RolloutPhase, RolloutReport, SlotPhase, WaitCause
 from swarm.util.durations import SECOND
 from swarmctl.cli.api import Api, path
-from swarmctl.cli.services.compat_rollout import read_guess
 
 _ROUTINE: Final = frozenset({WaitCause.SCHEDULER, WaitCause.TURN, WaitCause.SCHEDULE})
 """Waits that are not worth a line of progress."""
@@ -27,12 +26,7 @@ _REPLACEMENTS: Final = frozenset({RolloutKind.UPDATE, RolloutKind.ROLLBACK, Roll
 
 def read_rollout(api: Api, service_id: str) -> RolloutReport:
     """Return the report on a service. Raise NotFoundError if it does not exist."""
-    try:
-        document = api.get(path("services", service_id, "rollout"))
-    except (NotFoundError, UnimplementedError):
-        # Compatibility with Docker, and with 0.5 and earlier: the daemon or the leader has none.
-        return read_guess(api, service_id)
-    return parse_report(document)
+    return parse_report(api.get(path("services", service_id, "rollout")))
 
 
 def parse_report(document: dict[str, Any]) -> RolloutReport:

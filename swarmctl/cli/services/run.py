@@ -9,11 +9,10 @@ from itertools import chain
 from typing import Any
 
 import click
-import grpc
 
 from swarm.api.overswarm.v1.local_pb2 import StreamOpen, StreamRequest, StreamResponse
-from swarm.client import Client, translate_error
-from swarm.errors import InvalidArgumentError, UnimplementedError
+from swarm.client import Client
+from swarm.errors import InvalidArgumentError
 from swarmctl.cli.containers.stream import exit_code_125, terminal_size
 from swarmctl.cli.parsing.inputs import environment
 from swarmctl.cli.parsing.options import add_options, flag, option, pass_client, repeatable, switch
@@ -72,17 +71,10 @@ def run_one_off(client: Client, service: str, argv: tuple[str, ...], flags: dict
     def start(requests: Iterator[StreamRequest]) -> Iterable[StreamResponse]:
         # Wait here, where Ctrl-C still works: the terminal is put into raw mode afterwards.
         responses = client.exec.RunOneOff(requests)
-        try:
-            for response in responses:
-                if not response.warning:
-                    return chain([response], responses)
-                print_warning(response.warning)
-        except grpc.RpcError as error:
-            if isinstance(translate_error(error, str(client.path)), UnimplementedError):
-                raise UnimplementedError(
-                    "the managers cannot run one-off tasks: upgrade all of them to this release"
-                ) from error
-            raise
+        for response in responses:
+            if not response.warning:
+                return chain([response], responses)
+            print_warning(response.warning)
         return ()
 
     return run_remotely(client, start, first)

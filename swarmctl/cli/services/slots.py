@@ -17,7 +17,7 @@ from swarmctl.cli.api import Api
 from swarmctl.cli.parsing.completion import complete_nodes
 from swarmctl.cli.parsing.options import flag, list_options, option, pass_api, pass_client
 from swarmctl.cli.printing.output import ListOptions, print_warning, printable
-from swarmctl.cli.services.move_check import check_move, refuse_or_warn
+from swarmctl.cli.services.move_check import refuse_or_warn
 from swarmctl.cli.services.move_data import data_objections, data_to_bring
 from swarmctl.cli.services.wait import wait_options, wait_until_converged
 
@@ -83,7 +83,7 @@ def release(client: Client, targets: tuple[str, ...], to: str | None, force: boo
     node_id = _find_node(client, to) if to else ""
     names = [slots_pb2.SlotName(service=service, slot=slot) for service, slot in slots]
     question = slots_pb2.CheckMoveRequest(slots=names, node_id=node_id, force=force)
-    verdict = check_move(client, question)
+    verdict = client.slots.CheckMove(question)
     advice = "correct that or choose another node" if to else "add a node or make one suitable"
     stored = {(home.service, home.slot): home for home in client.cluster().slot_homes}
     lacks = _data_objections(client, slots, stored, node_id) if to else []

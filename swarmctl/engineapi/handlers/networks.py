@@ -195,12 +195,7 @@ async def _own_peer(call: Call, address: str) -> list[Json]:
 async def _status(call: Call, network_id: str) -> Json:
     """Return the ``Status`` field of a network, which counts its addresses in the whole swarm."""
     request = networks_pb2.GetAddressUsageRequest(network_id=network_id)
-    try:
-        response = await call.daemon.network_status.GetAddressUsage(request)
-    except RefusedError as error:
-        if error.reason == "UNIMPLEMENTED":  # Compatibility with 0.4 and earlier
-            return {}
-        raise
+    response = await call.daemon.network_status.GetAddressUsage(request)
     subnets = {}
     for usage in response.subnets:
         subnets[usage.subnet] = {"IPsInUse": usage.in_use, "DynamicIPsAvailable": usage.available}

@@ -45,9 +45,6 @@ async def update(call: Call) -> Response:
     node = await call.daemon.nodes.find(call.name)
     spec, _ = read_spec(specs_pb2.NodeSpec, await call.body())
     spec.membership = node.spec.membership
-    # Compatibility with 0.3 and earlier: the CLI requests the warnings with the update.
-    wants_warnings = call.flag("warnings")
-    warnings = await drain_warnings(call, node.id) if wants_warnings else []
     await call.daemon.control.UpdateNode(
         control_pb2.UpdateNodeRequest(
             node_id=node.id,
@@ -55,7 +52,7 @@ async def update(call: Call) -> Response:
             spec=spec,
         ),
     )
-    return answer({"Warnings": warnings}) if wants_warnings else answer()
+    return answer()
 
 
 async def remove(call: Call) -> Response:

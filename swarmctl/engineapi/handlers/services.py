@@ -16,12 +16,12 @@ from swarm.docker.convert import Json, fields, to_json, to_text
 from swarm.docker.defaults import with_defaults
 from swarm.docker.jobs import job_size
 from swarm.identity.ids import ID_LENGTH
+from swarm.images.reference import CONSTRAINT_PREFIX
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.engineapi.errors import RefusedError, not_found
 from swarmctl.engineapi.handlers.networks import resolve_targets
 from swarmctl.engineapi.request import Call, labels_of, read_spec
 from swarmctl.engineapi.specs.checks import add_stack_problems, rule_warnings, traefik_warnings
-from swarmctl.engineapi.specs.compat_images import constrain_for_older_managers
 from swarmctl.engineapi.specs.kept_labels import (
     keep_protection,
     keep_restrictions,
@@ -90,10 +90,20 @@ async def rollout(call: Call) -> Response:
     return answer(MessageToDict(reports[0], always_print_fields_with_no_presence=True))
 
 
+def _drop_architecture_constraint(spec: specs_pb2.ServiceSpec) -> None:
+    """Remove the constraint that would keep a service from changing its image's architecture.
+
+    Stored data: services got it with a swarm image while a manager was from before 0.5.
+    """
+    constraints = spec.task.placement.constraints
+    for constraint in list(constraints):
+        if constraint.startswith(CONSTRAINT_PREFIX):
+            constraints.remove(constraint)
+
+
 async def create(call: Call) -> Response:
     spec, warnings = read_spec(specs_pb2.ServiceSpec, await call.body())
     drop_default_update(spec)
-    await constrain_for_older_managers(call, spec)
     if not spec.annotations.name:
         stem = random_name()
         similar = await call.daemon.services.list(name_prefixes=[stem])
@@ -122,7 +132,7 @@ async def update(call: Call) -> Response:
     current = to_json(service.spec.task).get("ContainerSpec", {}).get("Image", "")
     if spec.task.container.image == f"{current}:latest":  # The docker command adds this tag.
         spec.task.container.image = current
-    await constrain_for_older_managers(call, spec)
+    _drop_architecture_constraint(spec)
     if not restore_unchanged(spec, service.spec):  # gRPC clients may have stored names of networks
         await resolve_targets(call, spec.task.networks)
         if not restore_unchanged(spec, service.spec) and spec.task.HasField("container"):

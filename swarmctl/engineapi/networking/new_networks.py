@@ -58,8 +58,6 @@ async def wait_for_nodes(call: Call, network_id: str) -> list[str]:
     try:
         response = await call.daemon.network_status.AwaitNetwork(request)
     except RefusedError as error:
-        if error.reason == "UNIMPLEMENTED":  # Compatibility with 0.4 and earlier
-            return []
         return [f"the network may not have reached all nodes yet: {error}"]
     late = sorted(response.late_nodes)
     if not late:

@@ -6,6 +6,5 @@ Start with ``service_specs``, which recognises a spec that a client sends back u
   :mod:`swarm.docker.convert`.
 - ``names`` invents a name for a service that has none.
 - ``kept_labels`` and ``sticky`` keep an update from removing a service's protection or data.
-- ``compat_images`` restricts placement for old leaders.
 - ``checks`` fetches what :mod:`swarmctl.warnings` must know about the cluster or the engine.
 """

@@ -22,7 +22,7 @@ async def release_numbers(call: Call, project: str, tasks: Sequence[Task]) -> li
         )
         requests = [pb.GetReleaseRequest(project=project, number=r.number) for r in listed.releases]
         contents = await asyncio.gather(*map(stub.GetRelease, requests))
-    except RefusedError:  # A manager is too old, or a release has just expired.
+    except RefusedError:  # A release has just expired.
         return [None] * len(tasks)
     by_name = {network.spec.annotations.name: network for network in networks}
     releases = TaskReleases(list(zip(listed.releases, contents, strict=True)), by_name)

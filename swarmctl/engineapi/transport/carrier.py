@@ -3,7 +3,7 @@
 If a stopping process closed them, a request that is on its way would be lost. Instead, it connects
 to ``docker.sock`` itself and sends their descriptors. They wait in the socket's backlog, which
 outlives the daemon, until the next process accepts that *carrier* connection. The kernel closes
-them if the socket is closed, or if an older release reads from the carrier.
+them if the socket is closed.
 """
 
 from __future__ import annotations

@@ -12,7 +12,6 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from manager.ca.client_certificates import issue_client_certificate
 from swarm.api.overswarm.v1 import scheduler_pb2, scheduler_pb2_grpc
 from swarm.errors import PermissionDeniedError, SwarmError
 from swarm.identity.authority import new_key_and_csr
@@ -27,7 +26,6 @@ from swarm.model import (
 )
 from swarm.scheduler import TaskPlacement, connect, connect_local, load_credentials, load_managers
 from swarm.scheduler.client import SchedulerClient
-from swarmctl.cli.main import invoke
 
 Code = Callable[..., Any]
 
@@ -198,21 +196,6 @@ async def test_the_command_line_writes_what_the_library_reads(swarm: Any, short_
     assert (status, error) == (1, "Error: client certificate robot not found\n")
     with pytest.raises(SwarmError):
         load_credentials(short_dir / "nowhere")
-
-
-async def test_no_renew_fails_if_the_leader_ignores_it(
-    swarm: Any, short_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def issue_as_0_7(*arguments: Any, no_renew: bool, **fields: Any) -> Any:
-        return issue_client_certificate(*arguments, **fields)
-
-    monkeypatch.setattr("manager.rpc.ca.issue_client_certificate", issue_as_0_7)
-    out = short_dir / "brief"
-    host = f"--host=unix://{swarm.run_dir}/manager/control.sock"
-    words = [host, "client-cert", "create", "--no-renew", f"--out={out}", "brief"]
-    assert await asyncio.to_thread(invoke, words) == 1
-    assert "upgrade the managers" in capsys.readouterr().err
-    assert (await names(swarm), out.exists()) == ([], False)
 
 
 async def test_health_and_reflection_list_all_services(swarm: Any, code_of: Code) -> None:

@@ -26,7 +26,6 @@ from swarm.specs import resources_of, restart_policy_of
 from swarmctl.cli.admin import node_drain
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.main import invoke
-from swarmctl.cli.services.compat_rollout import read_guess
 from swarmctl.cli.services.rollouts import read_rollout
 
 Cli = Callable[..., Awaitable[str]]
@@ -334,10 +333,9 @@ async def test_a_rollout_is_reported_through_the_docker_api(swarm: Any, api: Non
             await asyncio.sleep(0.05)
     document = await asyncio.to_thread(client.get, path("services", "web", "rollout"))
     assert (document["phase"], document["ready"]) == ("ROLLOUT_PHASE_CONVERGING", "0")
-    for read in (read_rollout, read_guess):
-        report = await asyncio.to_thread(read, client, service_id)
-        assert (report.wanted, report.wait.cause) == (1, WaitCause.PLACEMENT)
-        assert report.wait.text.startswith("no suitable node")
+    report = await asyncio.to_thread(read_rollout, client, service_id)
+    assert (report.wanted, report.wait.cause) == (1, WaitCause.PLACEMENT)
+    assert report.wait.text.startswith("no suitable node")
     await asyncio.to_thread(client.call, "DELETE", path("services", "web"))
     with pytest.raises(NotFoundError):
         await asyncio.to_thread(read_rollout, client, service_id)

@@ -23,9 +23,9 @@ def world():
         yield made
 
 
-@pytest.fixture(params=[clients.reported, clients.guessed])
-def read(request, world):
-    return partial(request.param, world)
+@pytest.fixture
+def read(world):
+    return partial(clients.reported, world)
 
 
 @pytest.fixture

@@ -21,9 +21,8 @@ from swarmctl.cli.deploy.watch import CRASH_DELAYS, MAX_FAILURES, Watch
 class Deployment:
     """Submits ``web`` and watches it, as ``swarm deploy`` does."""
 
-    def __init__(self, world, read):
+    def __init__(self, world):
         self.world = world
-        self._read = read
         self.watch = None
         self.resumes = False
 
@@ -40,7 +39,7 @@ class Deployment:
         self.watch = Watch(clients.service_json(self.world), resumes=self.resumes)
 
     def step(self):
-        self.watch.observe(self._read(self.world), clients.service_json(self.world)["Spec"])
+        self.watch.observe(clients.reported(self.world), clients.service_json(self.world)["Spec"])
         if self.watch.has_recovered:
             self.world.update("web", lambda spec: spec)
         return self.watch.is_done
@@ -49,10 +48,10 @@ class Deployment:
         return clients.poll(self.world, self.step, seconds)
 
 
-@pytest.fixture(params=[clients.reported, pytest.param(clients.guessed, marks=pytest.mark.long)])
-def deployment(request):
+@pytest.fixture
+def deployment():
     with running_world() as world:
-        yield Deployment(world, request.param)
+        yield Deployment(world)
 
 
 @pytest.mark.parametrize("mode", ["replicated", "global", "job", "global job"])

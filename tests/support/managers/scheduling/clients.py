@@ -1,15 +1,13 @@
-"""What the command line sees of a simulated swarm, from a current and from an older manager."""
+"""What the command line sees of a simulated swarm."""
 
 from __future__ import annotations
 
 from google.protobuf.json_format import MessageToDict
 
 from manager.cluster.service_status import count_tasks
-from manager.cluster.tasks import is_current
 from manager.scheduler.report import report_rollout
 from swarm.api import codec
 from swarm.docker.convert import to_json
-from swarmctl.cli.services.compat_rollout import guess_report
 from swarmctl.cli.services.rollouts import parse_report
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.health.services import judge_services
@@ -30,16 +28,6 @@ def reported(world, name="web"):
     received = parse_report(MessageToDict(codec.encode(report)))
     assert repr(received) == repr(report)  # an enumeration equals its number
     return received
-
-
-def guessed(world, name="web"):
-    """Return what the command line guesses from the service and its tasks."""
-    view = world.store.view
-    service = view.services.require(name)
-    tasks = view.tasks.by_service(name)
-    current = [task for task in tasks if is_current(service, task, view.nodes.get(task.node_id))]
-    lists = [[to_json(codec.encode(task)) for task in chosen] for chosen in (current, tasks)]
-    return guess_report(service_json(world, name), *lists, world.now())
 
 
 def facts_of(world):
