@@ -165,8 +165,6 @@ UNSEEN_LABEL: Final = "overswarm.unseen"
 
 ENGINE_PROBLEM_LABEL: Final = "overswarm.engine-problem"
 """Engine label that reports a container engine outage, with its start time and a remedy."""
-ENGINE_PROBLEM_PREFIX: Final = "the container engine at "
-"""Prefix of the engine outage message, both in the node's label and in the daemon's error."""
 ENGINE_LOST_LABEL: Final = "overswarm.engine-lost"
 """Engine label of a node whose engine has been down for so long that its tasks should move."""
 

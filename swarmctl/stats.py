@@ -23,8 +23,6 @@ ANSWER_SECONDS: Final = 3.0
 UNKNOWN: Final = "unknown"
 NOT_RUNNING: Final = "--"
 
-_TOO_OLD: Final = "its release cannot measure tasks; upgrade it to 0.13 or later"
-
 Number = TypeVar("Number", int, float)
 
 
@@ -64,7 +62,7 @@ def collect(
     for answer in _ask(nodes, shown, interval):
         measured |= {stats.task_id: stats for stats in answer.facts.stats}
         if answer.error:
-            errors[answer.node_id] = _TOO_OLD if answer.is_too_old else answer.error
+            errors[answer.node_id] = answer.error
     rows = []
     for task in shown:
         row = _identity(task, nodes.name(task.node_id))

@@ -20,7 +20,6 @@ documents them.
 - ``stalls`` names the parts of the node that make no progress.
 - ``announcements`` lists the tasks in the node's load balancer and DNS.
 - ``disks`` measures the file systems of the node's state and of the container engine.
-- ``compat_rules`` finds firewall rules that were written for an earlier release.
 - ``kernel`` tests kernel features in a separate process.
 
 :mod:`manager.rpc.diagnostics` relays the queries. Some answers come from the data plane:

@@ -14,7 +14,6 @@ from typing import Final, TypeVar
 
 from agent.dataplane import Dataplane
 from agent.dataplane.drivers.host_routes import describe_routes
-from agent.diagnostics import compat_rules
 from agent.diagnostics.announcements import list_announcements
 from agent.diagnostics.connections import Place, connect
 from agent.diagnostics.disks import DiskUsage
@@ -322,11 +321,6 @@ class Answers:
             disk_free=disk.free if disk else 0,
             disk_size=disk.size if disk else 0,
             engine_disks=disks,
-            unconfined={
-                container.spec.name: container.spec.labels.get("com.docker.swarm.service.name", "")
-                for container in self._runtime.list()
-                if not container.is_confined and not container.state.over
-            },
         )
         if member.info is None or running is None:
             return facts
@@ -338,7 +332,7 @@ class Answers:
             certificate_expiry=int(expiry(running.credentials).timestamp()) * SECOND,
         )
         if running.dataplane is not None:
-            problems = await running.dataplane.preflight() + await self._port_warnings()
+            problems = await running.dataplane.preflight() + self._port_warnings()
             problems += engine_problems + member.engine.busy.problems() + api_problems
             problems += SIDE_JOBS.problems()
             if running.networks:
@@ -357,8 +351,6 @@ class Answers:
                 routes=routes,
                 gateways=gateways,
                 name_servers=(*servers.own, *servers.copied) if servers else (),
-                # Compatibility with 0.4 and earlier: those clients read only this field.
-                warnings=tuple(map(str, problems)),
                 path_mtu=stats.path_mtu,
                 software_checksums=stats.software_checksums,
                 drift=stats.drift,
@@ -385,15 +377,13 @@ class Answers:
         except (SwarmError, TimeoutError):  # An outage is reported on its own.
             return ()
 
-    async def _port_warnings(self) -> tuple[Problem, ...]:
+    def _port_warnings(self) -> tuple[Problem, ...]:
         """Return the conflicts between the routing mesh and the host's programs and firewall."""
         try:
             local = self._member.networks().local
         except SwarmError:  # The networks have not started.
             return ()
-        ingress = (network for network in local.in_use() if network.ingress)
-        tasks = [task for network in ingress for task in network.endpoints.rows.values()]
-        return (*local.mesh.warnings(), *await asyncio.to_thread(compat_rules.find, tasks))
+        return tuple(local.mesh.warnings())
 
     async def _inventory(self, question: InventoryQuestion) -> InventoryFacts:
         networks = self._member.networks()

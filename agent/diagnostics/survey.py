@@ -21,7 +21,6 @@ from agent.diagnostics.endpoints import describe_endpoint, parse_address
 from agent.diagnostics.processes import Processes
 from agent.diagnostics.task_interior import (
     Interior,
-    has_default_route,
     look_inside,
     with_name_servers,
 )
@@ -99,10 +98,7 @@ async def survey(
         located = (
             replace(it, netns=it.netns or paths.get(it.facts.container_id, "")) for it in interiors
         )
-        has_way_out = has_default_route()
-        return [
-            look_inside(it, processes, other_node, host_has_way_out=has_way_out) for it in located
-        ]
+        return [look_inside(it, processes, other_node) for it in located]
 
     examined = await asyncio.to_thread(look_inside_all)
     complete = await disk.read(lambda: list(map(with_name_servers, examined)), examined)

@@ -46,13 +46,7 @@ class Interior:
     pid: int = 0
 
 
-def look_inside(
-    interior: Interior,
-    processes: Processes,
-    other_node: IPAddress | None,
-    *,
-    host_has_way_out: bool,
-) -> Interior:
+def look_inside(interior: Interior, processes: Processes, other_node: IPAddress | None) -> Interior:
     """Add what a task's namespace shows. ``other_node`` is a destination outside this host."""
     task = interior.facts
     if not interior.netns and not task.is_on_host:
@@ -64,7 +58,7 @@ def look_inside(
             task = _with_servers(task, listening)
             present = {str(address.ip) for _, address in netlink.addresses()}
             if task.way_out == WayOut.OPEN:
-                task = _with_way_out(task, netlink, other_node, host_has_way_out=host_has_way_out)
+                task = _with_way_out(task, netlink, other_node)
     except (SwarmError, OSError) as error:
         return replace(interior, facts=replace(task, error=str(error)))
     pids = [] if task.is_on_host else processes.inside(interior.netns)
@@ -106,14 +100,7 @@ def with_name_servers(interior: Interior) -> Interior:
     return replace(interior, facts=replace(task, has_own_resolver=True, name_servers=shown))
 
 
-def has_default_route() -> bool:
-    with RouteSocket() as netlink:
-        return netlink.route_to(ip_address(NOWHERE)) is not None
-
-
-def _with_way_out(
-    task: TaskFacts, netlink: RouteSocket, other_node: IPAddress | None, *, host_has_way_out: bool
-) -> TaskFacts:
+def _with_way_out(task: TaskFacts, netlink: RouteSocket, other_node: IPAddress | None) -> TaskFacts:
     """Choose a destination that the task reaches through its host, or record why there is none."""
     overlay_interfaces = {it.endpoint.interface for it in task.endpoints}
 
@@ -131,8 +118,6 @@ def _with_way_out(
     route = None if other_node is None else netlink.route_to(other_node)
     if route is not None and leads_to_host(route.ifindex):
         return replace(task, outside_address=str(other_node))
-    if not host_has_way_out:  # Compatibility with 0.12: its doctor would report a failure.
-        return replace(task, way_out=WayOut.HOST_HAS_NONE)
     return replace(task, outside_address=NOWHERE)
 
 

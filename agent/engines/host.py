@@ -25,7 +25,6 @@ from agent.engines.parts import ENGINE_PARTS, EngineParts
 from agent.lifecycle.supervision import first_of
 from agent.runtime.watcher import ContainerWatcher
 from agent.watched import Watched, next_poll
-from swarm.contract import ENGINE_PROBLEM_PREFIX
 from swarm.errors import SwarmError, UnavailableError
 from swarm.reports.problems import status_message
 
@@ -328,7 +327,7 @@ class HostEngine:
         clock = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time.time() - (now - since)))
         is_podman = path == PODMAN or (self.last is not None and self.last.version.podman)
         problem = status_message(
-            f"{ENGINE_PROBLEM_PREFIX}{path} has not answered since {clock}",
+            f"the container engine at {path} has not answered since {clock}",
             f"See 'systemctl status {'podman.socket' if is_podman else 'docker'}' on that node",
             separator=". ",
         )

@@ -317,8 +317,6 @@ class ProbeFacts:
     drops: tuple[str, ...] = ()
     encryption: str = ""
     encrypted_loss: str = ""
-    host_ipsec: str = ""
-    ipsec_conflict: bool = False
     avoided: bool = False
     encrypted_avoided: bool = False
     port: int = 0
@@ -358,7 +356,6 @@ class NodeFacts:
     disk_size: int = 0
     engine_disks: tuple[DiskFacts, ...] = ()
     problems: tuple[Problem, ...] = ()
-    warnings: tuple[str, ...] = ()
     gossip_health: int = 0
     gossip_keys: tuple[str, ...] = ()
     gossip_missing: tuple[str, ...] = ()
@@ -370,7 +367,6 @@ class NodeFacts:
     status_problem: Problem | None = None
     engine_problem: Problem | None = None
     data_path_port: int = 0
-    unconfined: Mapping[str, str] = field(default_factory=dict, hash=False)
     overlaps: tuple[SubnetOverlap, ...] = ()
     routes: tuple[str, ...] = ()
     gateways: tuple[str, ...] = ()
@@ -467,6 +463,7 @@ class WayOut(StrEnum):
     NO_ROUTE = "no-route"
     OWN_ROUTE = "own-route"
     RESTRICTED = "restricted"
+    # Compatibility with 0.13: its agents send this in place of OPEN from a host without a route.
     HOST_HAS_NONE = "host-has-none"
 
 

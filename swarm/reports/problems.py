@@ -24,7 +24,7 @@ class Problem:
         return self.joined(": ")
 
     def joined(self, separator: str) -> str:
-        """Return the description and the remedy as one line, for logs and older clients."""
+        """Return the description and the remedy as one line, for logs and status messages."""
         if not self.remedy:
             return self.text
         return f"{self.text}{separator}{self.remedy}"

@@ -8,8 +8,6 @@ from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 from typing import Any, Final
 
-from swarm.contract import VXLAN_PORT
-
 NO_ACCESS: Final = "no-access"
 """The fault code for a user who may not use the daemon's socket."""
 
@@ -74,15 +72,6 @@ def quoted_command(advice: str) -> str:
     """Extract the command from a remedy. Never pass untrusted text from a node or a task."""
     match = re.search(r"run '(swarm [^']+)'", advice)
     return match[1] if match else ""
-
-
-def data_path_port(*reported: int) -> str:
-    """Name the swarm's VXLAN port for use in a remedy, given the ports that agents reported."""
-    for port in reported:
-        if port:
-            return f"UDP port {port}"
-    # Compatibility with 0.4 and earlier: those agents do not report the port.
-    return f"UDP port {VXLAN_PORT} (or the swarm's --data-path-port)"
 
 
 def passed(name: str, text: str) -> Check:

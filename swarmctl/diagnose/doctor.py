@@ -21,13 +21,13 @@ from swarm.reports.facts import (
     ForeignQuestion,
     HostChecksQuestion,
     NodeFacts,
-    NodeQuestion,
     ProbeFacts,
     ProbeQuestion,
     Question,
     StallsQuestion,
     Target,
 )
+from swarm.reports.problems import Problem
 from swarm.reports.stalls import Part, Stall
 from swarm.reports.traffic import TrafficQuestion
 from swarm.settings.label_values import is_on
@@ -38,21 +38,14 @@ from swarmctl.diagnose.health.backend_tables import check_backends
 from swarmctl.diagnose.health.cluster import judge_cluster
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts, Connection
 from swarmctl.diagnose.health.collect import (
-    QUICK_TIMEOUT,
     read_cluster,
     read_rollouts,
     with_answers,
 )
-from swarmctl.diagnose.health.compat_checks import judge_confinement
-from swarmctl.diagnose.health.compat_problems import (
-    local_engine_problem,
-    local_status_problem,
-    split_status,
-)
 from swarmctl.diagnose.health.connection_tests import ConnectionTests
 from swarmctl.diagnose.health.hidden_addresses import judge_hidden_addresses
 from swarmctl.diagnose.health.images import check_images
-from swarmctl.diagnose.health.members import judge_engine, judge_problem, judge_stalls
+from swarmctl.diagnose.health.members import judge_engine, judge_problem, judge_stalls, split_status
 from swarmctl.diagnose.health.one_service import judge_agents_of, judge_paths_of
 from swarmctl.diagnose.health.other_hosts import judge_other_hosts, merge_repeated
 from swarmctl.diagnose.health.proxies import check_traefik
@@ -176,10 +169,9 @@ def _examine_daemon(
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
         text = f"version {info.version} is running; this host is not part of a swarm"
         yield passed("daemon", text)
-        yield from judge_confinement(_ask_this_host(client))
         return
     if info.problem:
-        yield judge_problem("daemon", "this node", local_status_problem(info))
+        yield judge_problem("daemon", "this node", codec.decode(Problem, info.status_problem))
     elif info.lifecycle in _STATES:
         locked = info.lifecycle == local_pb2.NODE_LIFECYCLE_LOCKED
         problem = split_status(info.error or "it is starting", ". ")
@@ -193,10 +185,9 @@ def _examine_daemon(
         yield warning("cluster", text, "run 'swarm doctor' on another manager")
         return
     nodes = Nodes(client)
-    if nodes.limit:  # Otherwise, the managers' state includes this node's engine problem.
-        engine_problem = local_engine_problem(info)
-        if engine_problem is not None:
-            yield judge_engine("this node", engine_problem)
+    # Without a limit, the managers' state includes this node's engine problem.
+    if nodes.limit and info.HasField("engine_problem"):
+        yield judge_engine("this node", codec.decode(Problem, info.engine_problem))
     if nodes.limit and not info.manager:
         text = "this node is a worker, so the other nodes are not checked"
         yield warning("cluster", text, "run 'swarm doctor' on a manager")
@@ -248,19 +239,9 @@ def _ask_if_manager_hangs(client: Client) -> list[Stall]:
     """Return the stall of this node's manager process, if any. Every call to it would time out."""
     try:
         answer = client.local.Diagnose(codec.encode(Question(stalls=StallsQuestion())))
-    except SwarmError:  # Compatibility with 0.6 and earlier: the daemon does not know the query.
+    except SwarmError:  # The following checks report a daemon that does not answer.
         return []
     return [stall for stall in codec.decode(Facts, answer).stalls if stall.part == Part.MANAGER]
-
-
-def _ask_this_host(client: Client) -> dict[str, NodeFacts]:
-    """Query the local daemon while it is not in a swarm. It may still be running containers."""
-    question = codec.encode(Question(node=NodeQuestion()))
-    try:
-        answer = client.local.Diagnose(question, timeout=QUICK_TIMEOUT)
-    except SwarmError:  # Compatibility with 0.3 and earlier: it fails without a state directory.
-        return {}
-    return {answer.node.hostname: codec.decode(NodeFacts, answer.node)}
 
 
 def _without_repetition(checks: Iterable[Check], shown: Iterable[Check]) -> Iterator[Check]:

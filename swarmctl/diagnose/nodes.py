@@ -22,9 +22,6 @@ TIMEOUT: Final = 15.0
 
 NOTHING: Final = Facts()
 
-_TOO_OLD: Final = "update its agent"
-"""The end of the error with which a node refuses a query that its release does not know."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
@@ -43,16 +40,6 @@ class Answer:
     facts: Facts = NOTHING
     error: str = ""
     unasked: bool = False
-
-    @property
-    def is_too_old(self) -> bool:
-        """Whether the node's release does not know the query."""
-        return self.error.endswith(_TOO_OLD)
-
-    @property
-    def why_unanswered(self) -> str:
-        """The error, in the words for something that was not tested."""
-        return "an earlier release cannot take part" if self.is_too_old else self.error
 
     def connections(self, count: int) -> Sequence[ConnectionFacts | None]:
         """Return the ``count`` results of a ConnectQuestion, all None if the query failed."""

@@ -11,8 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from swarm.client import Client
-from swarm.features import FEATURES_LABEL, Feature
-from swarm.model import Network, Node, TaskState
+from swarm.model import Network, TaskState
 from swarm.reports.facts import Question
 from swarm.reports.flows import FlowFacts, FlowKey, FlowsQuestion, RecordingFacts
 from swarm.settings.policy import Mode, mode_of
@@ -94,9 +93,10 @@ class Collector:
         is_full = now >= self._next_full
         within = 0 if is_full else now - self._last_poll + _OVERLAP
         question = FlowsQuestion(within=within)
-        unable = {node.id for node in nodes.all if not _has(node, Feature.POLICY)}
-        able = [node.id for node in nodes.all if node.id not in unable] or [nodes.local]
-        answers = list(nodes.ask(Question(flows=question), *able, timeout=timeout))
+        able = [node.id for node in nodes.all if not nodes.is_docker_engine(node.id)]
+        answers = list(
+            nodes.ask(Question(flows=question), *(able or [nodes.local]), timeout=timeout)
+        )
         self._last_poll = now
         if any(answer.error for answer in answers):
             self._next_full = now
@@ -221,18 +221,9 @@ def _recording_gaps(node: str, recording: RecordingFacts, network: str) -> Itera
         yield Gap(text=text, network_id=recording.network_id, until=recording.last_lost)
 
 
-def _has(node: Node, feature: Feature) -> bool:
-    engine = node.description.engine if node.description is not None else None
-    return engine is not None and feature in engine.labels.get(FEATURES_LABEL, "").split(",")
-
-
 def _unrecorded(client: Client, nodes: Nodes, networks: Iterable[Network]) -> Iterator[Gap]:
-    """Yield a gap for each node that uses a network with a policy but cannot record all flows."""
-    unable = {}
-    for node in nodes.all:
-        if not _has(node, Feature.MULTICAST_FLOWS):
-            has_unicast = _has(node, Feature.POLICY)
-            unable[node.id] = "allowed multicast or broadcast packets" if has_unicast else "flows"
+    """Yield a gap for each Docker node that uses a network with a policy."""
+    unable = {node.id for node in nodes.all if nodes.is_docker_engine(node.id)}
     recorded = {
         network.id: network.spec.annotations.name
         for network in networks
@@ -241,16 +232,15 @@ def _unrecorded(client: Client, nodes: Nodes, networks: Iterable[Network]) -> It
     if not unable or not recorded:
         return
     places = set()
-    for task in client.tasks(node_ids=set(unable)):
+    for task in client.tasks(node_ids=unable):
         if task.desired_state > TaskState.RUNNING:
             continue
         for attachment in task.networks:
             if attachment.network.id in recorded:
                 places.add((task.node_id, attachment.network.id))
     for node_id, network_id in sorted(places):
-        runs = "a Docker engine" if nodes.is_docker_engine(node_id) else "an older release"
         text = (
             f"{printable(nodes.name(node_id))} has containers on {recorded[network_id]}, but runs"
-            f" {runs}, which records no {unable[node_id]}"
+            " a Docker engine, which records no flows"
         )
         yield Gap(text=text, network_id=network_id)

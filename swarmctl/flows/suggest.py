@@ -315,7 +315,7 @@ class _Writer:
 
 
 def _parsed(text: str, parse: Callable[[str], tuple[_Rule, ...]]) -> tuple[_Rule, ...]:
-    """Parse existing rules. Invalid ones, which an earlier release may have stored, yield none."""
+    """Parse existing rules. Stored data: they may be invalid, and then yield none."""
     try:
         return parse(text)
     except InvalidArgumentError:

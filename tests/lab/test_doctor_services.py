@@ -603,7 +603,7 @@ def test_a_worker_tests_its_own_tasks(site):
     assert "no task of other is running on this node" in Report(site.lab, "w1", "other").untested[0]
 
 
-def test_a_single_node_and_an_earlier_release(tmp_path):
+def test_a_single_node_and_the_previous_release(tmp_path):
     with clean_lab("alone") as lab:
         lab.build(["m1", "w1"])
         lab.form(["m1"])
@@ -622,11 +622,10 @@ def test_a_single_node_and_an_earlier_release(tmp_path):
         assert "packets 0 " not in lab.run("m1", "nft", "list table inet mine").stdout
         assert "packets 0 " in in_switch(lab, "list table bridge mine")
 
-        releases.downgrade(lab, "w1", releases.Release.extract(releases.V0_11, tmp_path / "old"))
+        releases.downgrade(lab, "w1", releases.Release.extract(releases.LAST, tmp_path / "old"))
         lab.join("w1", lab.state.require("m1").address, lab.tokens("m1")["worker"])
         listing = ("m1", "service", "ls", "--format={{.Replicas}}")
         eventually(lambda: cluster.swarm(*listing).strip(), "2/2")
         report = eventually(lambda: Report(lab, "m1"), lambda it: it.works)
         assert (report.passed, report.problems) == (set(TOPICS), [])
-        assert "not tested: w1, with tasks of web: an earlier release" in report.untested[-1]
-        assert "not checked: w1: an earlier release" in report.lines("unknown", names=["hosts"])[0]
+        assert "w1" in report.lines("ok", names=["hosts"])[0]

@@ -88,8 +88,7 @@ class _TableReader:
         return {answer.node: answer.facts.announcements for answer in successes}
 
     def _deserves_retry(self, answer: Answer) -> bool:
-        # Compatibility with 0.7 and earlier: the others' tables show what those nodes announce.
-        if not answer.error or answer.is_too_old or answer.node in self.errors:
+        if not answer.error or answer.node in self.errors:
             return False
         # Other checks report the nodes that are absent, silent or stalled.
         facts = self._facts

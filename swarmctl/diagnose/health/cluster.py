@@ -10,7 +10,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
-from swarm.contract import GOSSIP_PORT, MANAGER_PORT
+from swarm.contract import GOSSIP_PORT, MANAGER_PORT, VXLAN_PORT
 from swarm.model import NodeState
 from swarm.reports.facts import DiskFacts
 from swarm.reports.problems import Problem
@@ -18,7 +18,6 @@ from swarm.util.durations import DAY, SECOND
 from swarmctl.diagnose.check import (
     Check,
     Status,
-    data_path_port,
     failed,
     note,
     passed,
@@ -26,8 +25,6 @@ from swarmctl.diagnose.check import (
     warning,
 )
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
-from swarmctl.diagnose.health.compat_checks import judge_confinement
-from swarmctl.diagnose.health.compat_problems import fast_path_problem, host_problems
 from swarmctl.diagnose.health.hidden_addresses import judge_hidden_addresses
 from swarmctl.diagnose.health.members import judge_managers, judge_nodes, judge_stalls
 from swarmctl.diagnose.health.policy_findings import judge_specs
@@ -101,7 +98,6 @@ def judge_cluster(facts: ClusterFacts) -> Iterator[Check]:
     yield from judge_avoidance(facts.probes)
     yield from _judge_fast_path(facts)
     yield from _judge_warnings(facts)
-    yield from judge_confinement(facts.answers)
     yield from _judge_clients(facts)
     yield from _judge_exposure(facts)
     yield from judge_subnets(facts)
@@ -343,9 +339,7 @@ def judge_tunnels(facts: ClusterFacts) -> Iterator[Check]:
     for (source, target), rules in drops.items():
         there, back = facts.probes[source, target], facts.probes.get((target, source))
         if rules:
-            # Compatibility with 0.4 and earlier: their probes do not say which port they use.
-            with_port = replace(there, port=there.port or max(_tunnel_ports(facts), default=0))
-            explained[source, rules] = judge_drops(source, target, with_port)
+            explained[source, rules] = judge_drops(source, target, there)
         elif drops.get((target, source)):
             continue
         elif back is not None and any(it.rejected_senders and not it.heard for it in (there, back)):
@@ -374,8 +368,8 @@ def _judge_fast_path(facts: ClusterFacts) -> Iterator[Check]:
     """Report which nodes use the fast path, and group the others by their reason."""
     nodes: dict[Problem | None, list[str]] = {}
     for name, answer in facts.answers.items():
-        if answer.fast_path:  # Compatibility with 0.1: its agents do not set this field.
-            nodes.setdefault(fast_path_problem(answer), []).append(name)
+        if answer.fast_path:  # It is empty until the data plane has started.
+            nodes.setdefault(answer.fast_path_problem, []).append(name)
     for problem, names in nodes.items():
         if problem is None:
             yield passed("fastpath", f"{_count(names)} on the fast path")
@@ -391,7 +385,7 @@ def _judge_warnings(facts: ClusterFacts) -> Iterator[Check]:
     """Yield one note for each problem that agents have found, with all affected hosts."""
     hosts: dict[Problem, list[str]] = {}
     for name, answer in facts.answers.items():
-        for problem in host_problems(answer):
+        for problem in answer.problems:
             hosts.setdefault(problem, []).append(name)
     for problem, names in hosts.items():
         yield note("host", f"{', '.join(names)}: {problem.text}", problem.remedy)
@@ -402,9 +396,6 @@ def _manager_ports(facts: ClusterFacts) -> str:
     return " or ".join(f"TCP {port}" for port in sorted(ports or {MANAGER_PORT}))
 
 
-def _tunnel_ports(facts: ClusterFacts) -> list[int]:
-    return [answer.data_path_port for answer in facts.answers.values()]
-
-
 def _tunnel_port(facts: ClusterFacts) -> str:
-    return data_path_port(*_tunnel_ports(facts))
+    port = max((answer.data_path_port for answer in facts.answers.values()), default=0)
+    return f"UDP port {port or VXLAN_PORT}"

@@ -65,7 +65,7 @@ class ClusterFacts:
         encrypts_networks: whether new overlay networks are encrypted by default.
         services: all services, by ID.
         tasks: the tasks of all services and standalone containers.
-        rollouts: the scheduler's reports, by service ID. Managers before 0.6 have none.
+        rollouts: the scheduler's reports, by service ID.
         homes: the nodes to which sticky slots are bound.
         spec_findings: the findings of ``swarm policy check``, or None if the specs were not read.
         now: the time of the snapshot, in nanoseconds since the epoch.

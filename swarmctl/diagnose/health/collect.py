@@ -9,7 +9,6 @@ from typing import Final
 from swarm.api import codec
 from swarm.api.overswarm.v1 import rollouts_pb2
 from swarm.client import Client
-from swarm.errors import UnimplementedError
 from swarm.model import NodeState
 from swarm.reports.facts import NodeFacts, NodeQuestion, Question, StallsQuestion
 from swarm.reports.rollout import RolloutReport
@@ -41,10 +40,7 @@ def read_cluster(client: Client, nodes: Nodes) -> ClusterFacts:
 
 def read_rollouts(client: Client) -> dict[str, RolloutReport]:
     """Read the scheduler's reports on all services, by service ID."""
-    try:
-        response = client.rollouts.ListRollouts(rollouts_pb2.ListRolloutsRequest())
-    except UnimplementedError:  # Compatibility with 0.5 and earlier: their leader has no reports.
-        return {}
+    response = client.rollouts.ListRollouts(rollouts_pb2.ListRolloutsRequest())
     return {report.service_id: codec.decode(RolloutReport, report) for report in response.reports}
 
 

@@ -40,7 +40,7 @@ def advise_fallback(name: str, labels: Mapping[str, str], nodes: Iterable[Node])
     advice = f"run 'swarm service update --label-add {FALLBACK}=true {name}'"
     if STACK_LABEL in labels:
         advice = f"add '{FALLBACK}: \"true\"' to deploy.labels of {name}, and deploy again"
-    older = [
+    dockers = [
         node.description.hostname for node in nodes if node.description and _lacks_fallback(node)
     ]
-    return f"first upgrade or migrate {listed(older)}; then {advice}" if older else advice
+    return f"first migrate {listed(dockers)}; then {advice}" if dockers else advice

@@ -18,7 +18,6 @@ from swarm.reports.stalls import Part, Stall, explain
 from swarm.settings.local_data import unprotected_data
 from swarmctl.diagnose.check import Check, failed, note, passed, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
-from swarmctl.diagnose.health.compat_problems import split_status, status_problem
 from swarmctl.text import listed
 
 _PLAIN_NAME: Final = re.compile(r"(?!self$)\w[\w.-]*", re.ASCII)
@@ -80,6 +79,25 @@ def judge_managers(facts: ClusterFacts) -> Check:
             "promote a third node with 'swarm node promote NODE', or demote one",
         )
     return passed("managers", f"{reachable} reachable; {reachable - needed or 'none'} may fail")
+
+
+def status_problem(message: str, reported: Problem | None) -> Problem:
+    """Return the problem in a node's status message, preferring the agent's own report of it.
+
+    The message is the only source for a node that does not answer.
+    """
+    if reported is not None and message.startswith(reported.text):
+        return reported
+    separator = ". " if ". " in message else ": "
+    return split_status(message, separator)
+
+
+def split_status(message: str, separator: str) -> Problem:
+    """Split a status message whose remedy, if any, follows the last separator."""
+    text, found, remedy = message.rpartition(separator)
+    if not found:
+        return Problem(text=message)
+    return Problem(text=text, remedy=remedy)
 
 
 def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:

@@ -22,7 +22,7 @@ def judge_other_hosts(answers: Iterable[Answer]) -> Iterator[Check]:
         for check in problems:
             findings[check].append(answer.node)
         if answer.error:
-            errors[answer.why_unanswered].append(answer.node)
+            errors[answer.error].append(answer.node)
         elif not problems:
             flawless.append(answer.node)
     if flawless:

@@ -204,7 +204,7 @@ def _judge_discovery(facts: ClusterFacts, service: Service) -> Iterator[Check]:
 def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:
     """Warn about nodes that cannot enforce a service's allowlist.
 
-    Docker and earlier releases store an allowlist without checking that the nodes support it.
+    Docker's managers may have stored it before a migration, without checking the nodes.
     """
     key = effective_key(service.spec)
     if not key:
@@ -220,7 +220,7 @@ def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:
         yield warning(
             "services",
             f"label {key} of {service.spec.annotations.name} has no effect on {listed(unable)}",
-            "migrate or upgrade these nodes; until then, any client can use the port there",
+            "migrate these nodes; until then, any client can use the port there",
             "unenforced-clients",
         )
 

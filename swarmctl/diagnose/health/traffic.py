@@ -73,7 +73,7 @@ def judge_traffic(
         yield passed(_NAME, f"{text} in the last {RECENT_MINUTES} minutes")
     if silent:
         nodes = listed(answer.node for answer in silent)
-        reason = "Docker Swarm records none" if silent[0].unasked else silent[0].why_unanswered
+        reason = "Docker Swarm records none" if silent[0].unasked else silent[0].error
         yield unknown(_NAME, printable(f"the failures on {nodes} are unknown: {reason}"))
 
 

@@ -14,11 +14,12 @@ from ipaddress import IPv4Network
 from itertools import product
 from typing import Final
 
+from swarm.contract import VXLAN_PORT
 from swarm.errors import HostError
 from swarm.linux.firewall import ACCEPT, DROP, UNKNOWN, Condition, Filter, Rule
 from swarm.linux.firewall_reader import read_filters
 from swarm.linux.interface_names import is_guest_interface
-from swarmctl.diagnose.check import Check, data_path_port, passed, unknown, warning
+from swarmctl.diagnose.check import Check, passed, unknown, warning
 from swarmctl.diagnose.local.firewall_changes import (
     MESH,
     OWN_DEVICES,
@@ -151,7 +152,7 @@ def _judge_ports(
             "firewall",
             f"the firewall admits nobody to {', '.join(closed)}",
             "allow the other nodes to reach TCP 2377 on managers, and TCP 7946, UDP 7946 and"
-            f" {data_path_port()} on all nodes",
+            f" UDP port {VXLAN_PORT} (or the swarm's --data-path-port) on all nodes",
         )
     for reason, names in uncertain.items():
         check = unknown("firewall", f"cannot tell whether nodes reach {', '.join(names)}: {reason}")

@@ -17,7 +17,6 @@ from swarm.linux.firewall import ACCEPT, DROP, RETURN, UNKNOWN, Filter, Packet, 
 from swarm.linux.iptables import ISOLATION_STAGE_2
 from swarm.reports.mesh import MESH_ADDRESSES
 from swarmctl.diagnose.check import Check, warning
-from swarmctl.diagnose.health.compat_checks import bypassed_allowlist
 from swarmctl.diagnose.local.firewall_connections import InboundConnection, Interface
 
 MESH_ADDRESS: Final = str(MESH_ADDRESSES[4])
@@ -55,10 +54,7 @@ def judge_changes(
         if table.program == "nft" or not is_iptables_forward(table):
             yield from _differences(table, flow)
             continue
-        docker_user = table.starting_at("DOCKER-USER")
-        yield from _differences(docker_user, flow)
-        if not flow.is_reply and docker_user.verdict(flow.ours) == ACCEPT:
-            yield from bypassed_allowlist(table, flow.ours)
+        yield from _differences(table.starting_at("DOCKER-USER"), flow)
         yield from _drop_after_dockers_chains(table, flow)
 
 

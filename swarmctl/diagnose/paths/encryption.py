@@ -54,14 +54,6 @@ def judge_encrypted_path(node: str, peer: str, probe: ProbeFacts, back: ProbeFac
     direction = f"from {node} to {peer}"
     between = f"between {node} and {peer}"
     gossip = f"start the daemon on {peer}, or open UDP 7946 {between}"
-    if probe.ipsec_conflict:  # Compatibility with 0.12 and earlier, which encrypt on the host
-        return failed(
-            NAME,
-            f"the host's own IPsec policy '{probe.host_ipsec}' competes with that of encrypted "
-            f"networks {direction}",
-            f"on {node}, give that policy a priority above 0; see 'ip xfrm policy'",
-            "host-ipsec",
-        )
     if probe.encryption == "pending":
         return failed(
             NAME,
@@ -105,13 +97,6 @@ def _judge_loss(node: str, peer: str, probe: ProbeFacts, back: ProbeFacts) -> Ch
     for host, rules in ((peer, back.drops), (node, probe.drops)):
         if rules:
             return failed(NAME, f"{text}: on {host}, {rules[0]} drops it", fix, "esp-blocked")
-    if probe.host_ipsec:  # Compatibility with 0.12 and earlier
-        return failed(
-            NAME,
-            f"{text}; it is sent through the host's own IPsec policy '{probe.host_ipsec}'",
-            f"let that policy cover all protocols and ports on both hosts, and {fix}",
-            "host-ipsec",
-        )
     if _format(probe) == _PROTOCOL_50:
         fix += ". If the hosts have their own IPsec in transport mode, exempt that protocol from it"
     fix += f". If it does arrive, the IPsec counters on {peer} show why it is rejected: {_COUNTERS}"

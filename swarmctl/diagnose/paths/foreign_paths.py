@@ -97,10 +97,7 @@ class ForeignPath:
 
 
 def ask_foreign(nodes: Nodes, question: ForeignQuestion, *node_ids: str) -> list[Report]:
-    """Return the answers of some or all nodes. Other checks report the nodes that give none.
-
-    Compatibility with 0.5 and earlier: those agents do not know the question.
-    """
+    """Return the answers of some or all nodes. Other checks report the nodes that give none."""
     answers = nodes.ask(Question(foreign=question), *node_ids, timeout=TIMEOUT)
     return [Report(answer.node, facts) for answer in answers for facts in answer.facts.foreign]
 

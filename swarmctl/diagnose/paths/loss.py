@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Final
 
 from swarm.reports.facts import ProbeFacts
-from swarmctl.diagnose.check import Check, data_path_port, failed, unknown, warning
+from swarmctl.diagnose.check import Check, failed, unknown, warning
 from swarmctl.text import listed
 
 NAME: Final = "loss"
@@ -37,7 +37,7 @@ def judge_loss(
             percent = 100 * probe.lost // probe.counted
             if percent >= percents.get(frozenset(ends), WARNING_PERCENT):
                 percents[frozenset(ends)] = percent
-    port = data_path_port(*(probe.port for probe in probes.values()))
+    port = max((probe.port for probe in probes.values()), default=0)
     while percents:
         # The node with the most lossy paths comes first, because it is the likely cause.
         ((node, _),) = Counter(sorted(chain.from_iterable(percents))).most_common(1)
@@ -50,7 +50,7 @@ def judge_loss(
             text += f", which affects {listed(services)}"
         fix = (
             "look for a saturated or faulty link ('ip -s link' on both ends), and for a firewall"
-            f" that limits the rate of {port}"
+            f" that limits the rate of UDP port {port}"
         )
         yield (failed if worst >= FAILURE_PERCENT else warning)(NAME, text, fix, "packet-loss")
 
@@ -63,5 +63,5 @@ def judge_uncounted(probes: Probes) -> Iterator[Check]:
             pairs.discard(frozenset(ends))
     if pairs:
         paths = listed(" and ".join(sorted(pair)) for pair in pairs)
-        reason = "an earlier release, a slow path, or too many nodes"
+        reason = "a slow path, or too many nodes"
         yield unknown(NAME, f"packet loss was not measured between {paths}: {reason}")

@@ -11,7 +11,7 @@ from typing import Final
 
 from swarm.reports.facts import ConnectionFacts, PathFacts, PolicyFacts, ProbeFacts
 from swarm.util.ip import MAX_CONTROL_PACKET
-from swarmctl.diagnose.check import Check, Status, data_path_port, failed, passed, unknown, warning
+from swarmctl.diagnose.check import Check, Status, failed, passed, unknown, warning
 from swarmctl.diagnose.paths.avoidance import judge_avoidance
 from swarmctl.diagnose.paths.encryption import judge_encrypted_path
 from swarmctl.diagnose.paths.listeners import find_refusal, is_behind, listed_ports
@@ -266,7 +266,7 @@ def _judge_from_one_side(path: Path, node: str, peer: str, probe: ProbeFacts) ->
         yield failed(
             "underlay",
             f"VXLAN probes from {node} to {peer} get no answer",
-            f"allow {data_path_port(probe.port)} between {node} and {peer}, in both directions. A "
+            f"allow UDP port {probe.port} between {node} and {peer}, in both directions. A "
             "Docker engine or a stopped daemon does not answer probes either; 'swarm trace' on a "
             "manager can tell these apart",
             "blocked",
@@ -318,7 +318,7 @@ def judge_drops(node: str, peer: str, probe: ProbeFacts) -> Check:
     return failed(
         "underlay",
         f"on {node}, {' and '.join(probe.drops)} drops VXLAN packets",
-        f"on {node}, accept {data_path_port(probe.port)} from the other nodes in a rule above "
+        f"on {node}, accept UDP port {probe.port} from the other nodes in a rule above "
         "the one that drops it",
         "firewall",
     )
@@ -349,7 +349,7 @@ def judge_silence(sender: str, receiver: str, there: ProbeFacts, back: ProbeFact
         "underlay",
         f"VXLAN packets from {sender} do not arrive at {receiver}{also}",
         f"{UNKNOWN}. Any firewall or security group between them has to allow"
-        f" {data_path_port(there.port, back.port)} {direction}",
+        f" UDP port {there.port or back.port} {direction}",
         "blocked",
     )
 

@@ -76,10 +76,6 @@ def _judge_processes(task: SurveyedTask) -> Iterator[Result]:
             text=f"a signal has stopped the server {', '.join(facts.stopped_servers)} in {{}}",
             fix=f"run on {task.node.name}: kill -CONT PID, with the PID from 'ps'",
         )
-    elif not facts.spec_digest and any(sock.waiting for sock in facts.listeners):
-        # Compatibility with 0.12: those agents do not describe their queues.
-        what, reason = "whether the server in {} hangs", "its node runs an earlier release"
-        yield replace(untested(result.subject, what, reason, str(task)), fault=NOT_ACCEPTING)
     else:
         yield from judge_loopback(task)
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from swarm.reports.facts import ClientFacts, EndpointFacts, SurveyFacts, TaskFacts
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.paths.names import Located
 from swarmctl.diagnose.paths.packets import Hop, Journey, container_hop, host_hop, router_hop
+
+MALFORMED: Final = "its answer is malformed"
 
 
 class Topic(StrEnum):

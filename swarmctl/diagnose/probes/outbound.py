@@ -8,10 +8,11 @@ from enum import StrEnum
 from typing import Final
 
 from swarm.reports.facts import DefaultRouteFacts, WayOut
-from swarm.reports.packets import GatewayState, Hook, RoutingFault, Sighting
+from swarm.reports.packets import GatewayState, Hook, RoutingFault, Sighting, UplinkFacts
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.paths.packets import Outcome
 from swarmctl.diagnose.probes.model import (
+    MALFORMED,
     Probe,
     Result,
     Subject,
@@ -21,8 +22,6 @@ from swarmctl.diagnose.probes.model import (
     Topic,
     untested,
 )
-
-EARLIER_RELEASE: Final = "an earlier release cannot test the gateway and the replies"
 
 _UNTESTED_PATHS: Final[dict[str, str]] = {
     WayOut.OWN_ROUTE: "it leads through a VPN, a gateway or a node-local network",
@@ -74,9 +73,10 @@ def judge_host(probe: Probe, outcome: Outcome) -> Result | None:
 
 
 def _judge_uplink(subject: Subject, task: SurveyedTask, sighting: Sighting) -> Result:
-    uplink, host, interface = sighting.uplink, task.node.name, sighting.leaving_on
-    if uplink is None or uplink.error:
-        reason = f"of an error on {host}: {uplink.error}" if uplink else EARLIER_RELEASE
+    host, interface = task.node.name, sighting.leaving_on
+    uplink = sighting.uplink or UplinkFacts(error=MALFORMED)
+    if uplink.error:
+        reason = f"of an error on {host}: {uplink.error}"
         return untested(subject, "the outbound path of {}", reason)
     route = DefaultRouteFacts(
         interface=interface, gateway=uplink.gateway, gateway_state=uplink.gateway_state
@@ -126,10 +126,10 @@ def hosts_to_test(survey: Survey, *, with_all_containers: bool) -> list[Surveyed
 def judge_default_route(node: SurveyedNode) -> Result:
     """Judge a host's own route and gateway. Its published ports' replies need them, too."""
     subject = Subject(Topic.OUTBOUND, "", detail="host", client=node.id)
-    route, what = node.facts.default_route, "the gateway of {}"
-    if route is None or route.error:
-        reason = f"of an error: {route.error}" if route else "an earlier release cannot test it"
-        return untested(subject, what, reason, node.name)
+    route = node.facts.default_route or DefaultRouteFacts(error=MALFORMED)
+    what = "the gateway of {}"
+    if route.error:
+        return untested(subject, what, f"of an error: {route.error}", node.name)
     if not route.interface and ":" in node.address:
         return untested(subject, what, "the host has no IPv4 route", node.name)
     problem = _gateway_problem(node.name, route) if route.interface else _missing_route(node.name)

@@ -9,8 +9,8 @@ from swarm.contract import GOSSIP_PORT
 from swarm.reports.facts import WayOut
 from swarm.reports.packets import NOWHERE, Packet
 from swarmctl.diagnose.paths.packets import Hop, Journey
-from swarmctl.diagnose.probes.model import Probe, Subject, SurveyedTask, Topic, untested
-from swarmctl.diagnose.probes.outbound import EARLIER_RELEASE, Test
+from swarmctl.diagnose.probes.model import Probe, Subject, SurveyedTask, Topic
+from swarmctl.diagnose.probes.outbound import Test
 from swarmctl.diagnose.probes.plan import Planned
 
 _HTTPS: Final = 443
@@ -21,15 +21,9 @@ def plan_way_out(task: SurveyedTask) -> Iterator[Planned]:
     facts = task.facts
     if facts.way_out not in {WayOut.OPEN, WayOut.HOST_HAS_NONE}:
         return
-    has_other_node = facts.outside_address not in {"", NOWHERE}
-    if has_other_node:
+    if facts.outside_address not in {"", NOWHERE}:
         yield _probe(task, Test.NODE, facts.outside_address, GOSSIP_PORT, hold=None)
-    if has_other_node and not facts.leaves_through_host:
-        # Compatibility with 0.12: it does not say whether a VPN would carry the packet away.
-        subject = Subject(Topic.OUTBOUND, facts.service, facts.id, Test.OUTSIDE)
-        yield untested(subject, "the outbound path of {}", EARLIER_RELEASE)
-    else:
-        yield _probe(task, Test.OUTSIDE, NOWHERE, _HTTPS, hold=task.node.host)
+    yield _probe(task, Test.OUTSIDE, NOWHERE, _HTTPS, hold=task.node.host)
 
 
 def _probe(task: SurveyedTask, test: Test, address: str, port: int, hold: Hop | None) -> Probe:

@@ -90,8 +90,7 @@ def _to_tasks(servers: Sequence[Server], clients: Clients, coverage: Coverage) -
         if position < len(best) or path not in covered or coverage is Coverage.ALL:
             yield _to_task(server, client)
         covered.add(path)
-    # A policy also refuses a server of which its node has not heard. After a refusal, nodes of
-    # 0.12 report neither the policy nor their backends.
+    # A policy also refuses a server of which its node has not heard.
     by_task = {
         (server.task, offer.node.id): (server, offer)
         for server in servers

@@ -80,7 +80,7 @@ def compare_replicas(tasks: Iterable[SurveyedTask]) -> Iterator[Result]:
     for task in tasks:
         facts = task.facts
         is_on_overlay = any(not it.is_ingress for it in facts.endpoints)
-        if facts.spec_digest and is_on_overlay and len(facts.listeners) < MAX_LISTENERS:
+        if is_on_overlay and len(facts.listeners) < MAX_LISTENERS:
             groups[facts.service, facts.spec_digest].append(task)
     for replicas in groups.values():
         ports = {task: _open_ports(task.facts) for task in replicas}

@@ -16,6 +16,7 @@ from swarm.reports.facts import (
 )
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.probes.model import (
+    MALFORMED,
     Client,
     Clients,
     Server,
@@ -60,7 +61,7 @@ def take_survey(
     for answer in nodes.ask_each(questions):
         facts = answer.facts.survey
         if facts is None:
-            result.errors[answer.node_id] = answer.why_unanswered or "its answer is malformed"
+            result.errors[answer.node_id] = answer.error or MALFORMED
             continue
         node = SurveyedNode(
             id=answer.node_id, name=answer.node, address=addresses[answer.node_id], facts=facts

@@ -177,11 +177,6 @@ def _excuse(probe: Probe, outcome: Outcome, ending: Ending) -> tuple[str, str] |
         return "{}", "the load balancer has chosen a task that is not tested"
     if ending.cause is Cause.FULL_QUEUE:
         return "{}", "the server's queue of connections is full"
-    task = probe.tasks.get(ending.hop)
-    is_refused = ending.cause is Cause.UNKNOWN and outcome.answer.reply == Reply.REFUSED
-    if is_refused and probe.subject.topic is Topic.OVERLAY and task and not task.facts.spec_digest:
-        # Compatibility with 0.12: those agents do not report the interface of a listener.
-        return "{}", "it refuses, and an earlier release cannot tell if it serves only one network"
     return None
 
 
@@ -208,8 +203,7 @@ def _is_kept_from_entry(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
 def _is_closed_to_all(probe: Probe, outcome: Outcome, ending: Ending) -> bool:
     """Return whether a node's firewall drops a TCP port, for any client and on any interface."""
     entry = probe.entry
-    # Compatibility with 0.12: those agents, which report no default route, overlook interfaces.
-    if entry is None or ending.hop != entry.host or entry.facts.default_route is None:
+    if entry is None or ending.hop != entry.host:
         return False
     is_request = probe.journey.packet.protocol == "tcp" and not outcome.back
     is_dropped = ending.cause is Cause.FIREWALL and not ending.may_select

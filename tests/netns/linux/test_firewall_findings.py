@@ -193,16 +193,6 @@ def test_closed_ports_of_the_daemon(rules):
     assert finding.text == "the firewall admits nobody to UDP 7946, UDP 4789"
 
 
-def test_an_allowlist_whose_final_chain_the_agent_precedes():
-    sh(iptables("FORWARD -o ovmesh0 -j ACCEPT", "FORWARD -j REFUSE"))
-    assert findings() == []
-    sh("iptables-nft -I FORWARD 3 -s 203.0.113.0/24 -j ACCEPT")
-    (finding,) = findings()
-    assert "'-j REFUSE' in chain FORWARD of iptables-nft does not close" in finding.text
-    sh("iptables-nft -A DOCKER-USER -i eth0 ! -s 203.0.113.0/24 -p tcp --syn -j DROP")
-    assert findings() == []
-
-
 def test_reading_creates_no_table():
     findings()
     assert sh("nft list tables; cat /proc/net/ip_tables_names") == ""

@@ -75,9 +75,7 @@ class Cluster:
         for name in node_ids:
             self.questions[name] = question.announcements
             facts = Facts(announcements=tuple(tables.get(name, ())))
-            error = (
-                "" if name in tables else "this node does not support this query: update its agent"
-            )
+            error = "" if name in tables else "it cannot be queried"
             if name == "w1":
                 self.timeouts.append(timeout)
                 if self.delays[min(self.pauses, len(self.delays) - 1)] > timeout:
@@ -98,7 +96,7 @@ class Cluster:
         (TaskState.FAILED, BOTH, "its task is in the state failed"),
         (TaskState.SHUTDOWN, {"m1": [REMOTE], "w1": []}, "its task is in the state shutdown"),
         (None, {"m1": [REMOTE], "w1": []}, "it has no task"),
-        (None, {"m1": [REMOTE]}, "it has no task"),  # w1 runs an earlier release
+        (None, {"m1": [REMOTE]}, "it has no task"),  # w1 cannot be queried
         (TaskState.FAILED, {"m1": [replace(REMOTE, vtep="")]}, "its task is in the state failed"),
         (
             TaskState.RUNNING,
@@ -142,6 +140,8 @@ def test_a_wrong_name_is_a_warning_and_docker_nodes_get_their_own_remedy():
 )
 def test_what_runs_raises_no_alarm_and_needs_one_look(state, tables):
     cluster = Cluster(state, tables)
+    answers = {name: cluster.facts.answers[name] for name in tables}
+    cluster.facts = replace(cluster.facts, answers=answers)
     assert [check.status for check in cluster.check()] == [Status.OK]
     assert cluster.pauses == 0
 

@@ -229,7 +229,12 @@ LOST = ProbeFacts(device_mtu=1500)
             "warning",
             "card of m1",
         ),
-        (with_answer(warnings=("pids are few: sysctl x",)), "host", "warning", "w1: pids are few"),
+        (
+            with_answer(problems=(Problem(text="pids are few", remedy="sysctl x"),)),
+            "host",
+            "warning",
+            "w1: pids are few",
+        ),
         ({"autolock": False}, "autolock", "warning", "disk"),
         (
             {"clients": [ClientCertificate(name="ci", expiry=NOW + 3 * DAY)]},
@@ -249,9 +254,13 @@ def test_each_problem_is_reported_once(
 
 
 def test_each_reason_for_the_ordinary_path_is_named_once() -> None:
-    """Only one with a remedy is a warning. Nodes of release 0.1.0 say nothing."""
-    states = ("on", "on", "off: it is IPv6", "off: no library; install it", "off: it is IPv6", "")
-    answers = {f"w{i}": answer(i, fast_path=each) for i, each in enumerate(states, 1)}
+    """Only one with a remedy is a warning. A node without a data plane says nothing."""
+    ipv6, library = Problem(text="it is IPv6"), Problem(text="no library", remedy="install it")
+    answers = {
+        f"w{i}": answer(i, fast_path=f"off: {each}" if each else "on", fast_path_problem=each)
+        for i, each in enumerate((None, None, ipv6, library, ipv6), 1)
+    }
+    answers["w6"] = answer(6, fast_path="")
     checks = judge_cluster(ClusterFacts(answers=answers, now=NOW))
     assert [(each.status, each.text, each.fix) for each in checks if each.name == "fastpath"] == [
         (Status.OK, "2 nodes on the fast path", ""),
@@ -265,7 +274,6 @@ def test_punctuation_in_a_problem_or_remedy_has_no_meaning():
     facts = answer(
         1,
         problems=(problem,),
-        warnings=(str(problem),),
         fast_path=f"off: {problem}",
         fast_path_problem=problem,
     )
@@ -278,8 +286,8 @@ def test_punctuation_in_a_problem_or_remedy_has_no_meaning():
 
 @pytest.mark.parametrize("drops", [(), ("a rule",)])
 def test_remedies_name_the_configured_data_path_port(drops):
-    answers = {"old": answer(1), "new": answer(2, data_path_port=7789)}
-    probes = {("old", "new"): ProbeFacts(drops=drops)}
+    answers = {"m1": answer(1, data_path_port=7789), "w1": answer(2, data_path_port=7789)}
+    probes = {("m1", "w1"): ProbeFacts(drops=drops, port=7789)}
     (check,) = problems(ClusterFacts(answers=answers, probes=probes, now=NOW))
     assert "UDP port 7789 " in check.fix
 

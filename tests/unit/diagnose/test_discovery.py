@@ -57,5 +57,5 @@ def test_the_advice_fits_the_stack_and_names_the_nodes_that_ignore_the_label():
 
     nodes = [node("m1", SUPPORTED), node("w1", "compose")]
     advice = advise_fallback("db", {STACK_LABEL: "shop"}, nodes)
-    assert advice.startswith("first upgrade or migrate w1; then add")
+    assert advice.startswith("first migrate w1; then add")
     assert "deploy.labels" in advice

@@ -30,8 +30,6 @@ def test_working_paths_are_counted_by_format():
         (replace(LOST, drops=("rule 7",)), "failed", "on a, rule 7 drops it"),
         (replace(LOST, encrypted_loss="large"), "failed", "full-size ones get lost"),
         (replace(LOST, encryption="pending"), "failed", "UDP 7946"),
-        (replace(LOST, host_ipsec="src x"), "failed", "own IPsec policy 'src x'"),
-        (replace(WORKS, host_ipsec="src x", ipsec_conflict=True), "failed", "priority above 0"),
         (replace(WORKS, encryption="upgrading"), "warning", "next reboot"),
         (replace(WORKS, encryption="upgrading"), "warning", "not only VXLAN"),
         (replace(WORKS, encryption="upgrading", answered=False), "warning", "data path port"),

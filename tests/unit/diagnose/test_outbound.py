@@ -24,7 +24,6 @@ from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.paths.packets import Outcome, Seen
 from swarmctl.diagnose.probes import outbound
 from swarmctl.diagnose.probes.model import (
-    Probe,
     Result,
     Survey,
     SurveyedNode,
@@ -71,8 +70,8 @@ def held(uplink=WORKS, **changes):
     [
         ({}, ["192.0.2.2", NOWHERE]),
         ({"outside_address": NOWHERE}, [NOWHERE]),
+        # Compatibility with 0.13: its agents send this value.
         ({"outside_address": "", "way_out": WayOut.HOST_HAS_NONE}, [NOWHERE]),
-        ({"leaves_through_host": False}, ["192.0.2.2", Status.UNKNOWN]),
         ({"way_out": WayOut.OWN_ROUTE}, []),
         ({"way_out": WayOut.RESTRICTED}, []),
     ],
@@ -80,7 +79,7 @@ def held(uplink=WORKS, **changes):
 def test_a_packet_goes_to_the_outside_only_if_its_host_can_hold_it(changes, expected):
     tested = task(**changes)
     planned = list(plan_way_out(tested))
-    found = [it.journey.packet.address if isinstance(it, Probe) else it.status for it in planned]
+    found = [it.journey.packet.address for it in planned]
     assert found == expected
     if NOWHERE in expected:
         journey = planned[-1].journey
@@ -95,7 +94,7 @@ NO_ROUTE = Sighting(station=Hook.ROUTING, routing_fault=RoutingFault.NO_ROUTE)
     ("sighting", "status", "words"),
     [
         (held(), Status.OK, ""),
-        (held(None), Status.UNKNOWN, "an earlier release"),
+        (held(None), Status.UNKNOWN, "malformed"),
         (held(error="no nft"), Status.UNKNOWN, "no nft"),
         (held(gateway_state="silent"), Status.FAILED, "192.0.2.254 of w1 does not answer"),
         (held(gateway_state="misaddressed"), Status.WARNING, "static neighbour entry"),
@@ -148,7 +147,7 @@ def host(route=ROUTE, address="192.0.2.2", **facts):
         (host(replace(ROUTE, gateway_state="silent")), Status.FAILED, "does not answer ARP"),
         (host(DefaultRouteFacts(interface="wg0")), Status.UNKNOWN, "route through wg0"),
         (host(DefaultRouteFacts(error="denied")), Status.UNKNOWN, "denied"),
-        (host(None), Status.UNKNOWN, "earlier release"),
+        (host(None), Status.UNKNOWN, "malformed"),
     ],
 )
 def test_the_default_route_of_a_host(node, status, words):

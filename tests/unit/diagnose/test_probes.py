@@ -294,7 +294,6 @@ def test_a_task_need_not_answer_pings_and_a_client_need_not_reach_every_server()
         ({"endpoints": (endpoint("blue", "::3", "withdrawn"),)}, Status.FAILED, "no-backend"),
         ({"endpoints": (endpoint("blue", "::3", "starting"),)}, Status.WARNING, "no-backend"),
         ({"endpoints": (endpoint("blue", "::3", "portless"),)}, None, ""),
-        ({"listeners": (listener(waiting=3),)}, Status.UNKNOWN, "not-accepting"),
         ({"way_out": WayOut.NO_ROUTE}, Status.FAILED, "outside"),
         ({"way_out": WayOut.NO_ROUTE, "may_route": True}, Status.WARNING, "outside"),
         ({"way_out": WayOut.OWN_ROUTE}, Status.UNKNOWN, ""),

@@ -8,7 +8,6 @@ from swarm.reports.facts import (
     MAX_LISTENERS,
     BackendState,
     ConnectionFacts,
-    DefaultRouteFacts,
     EndpointFacts,
     ListenerFacts,
     PublishedPortFacts,
@@ -165,7 +164,6 @@ def test_which_replicas_lack_a_port(ports, named):
     [
         ({}, {"spec_digest": "v2"}),
         ({}, {"service": "other"}),
-        ({"spec_digest": ""}, {"spec_digest": ""}),
         ({"endpoints": (INGRESS,)}, {"endpoints": (INGRESS,)}),
     ],
 )
@@ -296,19 +294,18 @@ def undelivered(tested, topic, reply):
 
 
 @pytest.mark.parametrize(
-    ("waiting", "digest", "topic", "reply", "status"),
+    ("waiting", "topic", "reply", "status"),
     [
-        pytest.param(129, "v1", Topic.PUBLISHED, Reply.NONE, UNKNOWN, id="a full queue"),
-        (0, "v1", Topic.PUBLISHED, Reply.NONE, FAILED),
-        (129, "v1", Topic.PUBLISHED, Reply.REFUSED, FAILED),
-        (0, "v1", Topic.OVERLAY, Reply.REFUSED, FAILED),
-        pytest.param(0, "", Topic.OVERLAY, Reply.REFUSED, UNKNOWN, id="an unknown interface"),
-        (0, "", Topic.OVERLAY, Reply.NONE, FAILED),
-        (0, "", Topic.PUBLISHED, Reply.REFUSED, FAILED),
+        pytest.param(129, Topic.PUBLISHED, Reply.NONE, UNKNOWN, id="a full queue"),
+        (0, Topic.PUBLISHED, Reply.NONE, FAILED),
+        (129, Topic.PUBLISHED, Reply.REFUSED, FAILED),
+        (0, Topic.OVERLAY, Reply.REFUSED, FAILED),
+        (0, Topic.OVERLAY, Reply.NONE, FAILED),
+        (0, Topic.PUBLISHED, Reply.REFUSED, FAILED),
     ],
 )
-def test_when_a_listener_may_leave_a_packet_unanswered(waiting, digest, topic, reply, status):
-    tested = task(1, listener(80, waiting=waiting), ports=(published(80),), spec_digest=digest)
+def test_when_a_listener_may_leave_a_packet_unanswered(waiting, topic, reply, status):
+    tested = task(1, listener(80, waiting=waiting), ports=(published(80),))
     assert undelivered(tested, topic, reply) is status
 
 
@@ -334,7 +331,6 @@ OWN_RESOLVER = {"lookup": ConnectionFacts(), "has_own_resolver": True}
         (task(1, local(9100)), None),
         (task(1, local(53, "udp"), local(40000)), None),
         (task(1, listener(80, waiting=3)), None),
-        (task(1, listener(80, waiting=3), spec_digest=""), UNKNOWN),
         (task(**OWN_RESOLVER), WARNING),
         (task(**OWN_RESOLVER, may_route=True), UNKNOWN),
         (task(lookup=ConnectionFacts(error="refused"), may_route=True), FAILED),
@@ -356,18 +352,15 @@ def test_the_server_is_not_blamed_for_a_packet_that_arrives_untranslated():
 
 
 def behind_firewalls(
-    ports, dropped, *, may_select=False, is_current=True, port_count=0, is_own=False, is_reply=False
+    ports, dropped, *, may_select=False, port_count=0, is_own=False, is_reply=False
 ):
     """Return the statuses if two nodes drop these pairs of a node's ID and a port."""
-    route = DefaultRouteFacts() if is_current else None
     nodes = [
         SurveyedNode(
             id=f"n{number}",
             name=f"w{number}",
             address=f"192.0.2.{number}",
-            facts=SurveyFacts(
-                addresses=(f"192.0.2.{number}",), ingress_id="in", default_route=route
-            ),
+            facts=SurveyFacts(addresses=(f"192.0.2.{number}",), ingress_id="in"),
         )
         for number in (1, 2)
     ]
@@ -402,7 +395,6 @@ BOTH = {("n1", 80), ("n2", 80)}
         ([replace(published(80), in_mesh=False)], BOTH, {"is_own": True}, WARNING),
         ([published(80)], BOTH, {"is_reply": True}, WARNING),
         ([published(80)], BOTH, {"may_select": True}, WARNING),
-        ([published(80)], BOTH, {"is_current": False}, WARNING),
         ([published(80)], BOTH, {"port_count": 20}, WARNING),
     ],
 )

@@ -231,10 +231,10 @@ def test_many_failures_are_summarised():
 
 
 def test_a_node_without_records_is_named():
-    old = Answer(node_id="w2", node="w2", error="update its agent")
+    silent = Answer(node_id="w2", node="w2", error="it has not answered")
     assert [check.status for check in judge(None)] == [Status.UNKNOWN]
-    _, gap = judge(TrafficFacts(), others=[old])
-    assert gap.text == "the failures on w2 are unknown: an earlier release cannot take part"
+    _, gap = judge(TrafficFacts(), others=[silent])
+    assert gap.text == "the failures on w2 are unknown: it has not answered"
 
 
 def test_junk_does_not_evict_the_names_that_matter():
