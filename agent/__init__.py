@@ -19,5 +19,3 @@
 
 ``docs/internals/architecture.md`` follows commands through these packages.
 """
-
-import swarm  # noqa: F401  # makes the deprecated import paths of this package work

@@ -25,5 +25,3 @@ To follow ``swarm network create`` to the replicated store, read these files in 
 5. ``raft/node.py``: ``RaftNode.propose`` replicates the entry. Then ``store/machine.py`` applies it
    on every manager, and the handler responds.
 """
-
-import swarm  # noqa: F401  # makes the deprecated import paths of this package work

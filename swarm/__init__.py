@@ -19,11 +19,6 @@ Start reading at ``model``, which defines the cluster's objects (nodes, networks
 - ``process``: logging, readiness notifications and memory tuning.
 - ``util``: general-purpose helpers.
 - ``compat_messages``: the facts that Docker and earlier releases record only as text.
-- ``aliases``: deprecated import paths.
 
 ``manager``, ``agent`` and ``swarmctl`` import this package, which imports none of them.
 """
-
-from swarm import aliases
-
-aliases.install()

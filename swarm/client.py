@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from threading import Thread
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import grpc
 
@@ -61,45 +61,26 @@ class Client:
     user = ""
     """The name under which the audit log records the calls. :func:`connect` sets it."""
 
-    def __init__(
-        self,
-        channel: grpc.Channel | None = None,
-        path: str | Path = "",
-        *,
-        local: LocalStub | None = None,
-        control: ControlStub | None = None,
-        ca: CAStub | None = None,
-        keys: KeysStub | None = None,
-        clients: ClientCertificatesStub | None = None,
-    ) -> None:
-        """Create the gRPC stubs on ``channel``.
-
-        Without a channel, all five stub arguments are required, and no other stubs exist.
-        """
-        if channel is None and None in (local, control, ca, keys, clients):
-            raise TypeError(
-                "Client needs a channel, or all of local, control, ca, keys and clients"
-            )
-        stub_channel = cast("grpc.Channel", channel)
+    def __init__(self, channel: grpc.Channel, path: str | Path = "") -> None:
+        """Create the gRPC stubs on ``channel``."""
         self.path = Path(path)
-        self.local = local or LocalStub(stub_channel)
-        self.control = control or ControlStub(stub_channel)
-        self.ca = ca or CAStub(stub_channel)
-        self.keys = keys or KeysStub(stub_channel)
-        self.client_certificates = self.clients = clients or ClientCertificatesStub(stub_channel)
-        if channel is not None:
-            self.logs = LogsStub(channel)
-            self.log = LogStub(channel)
-            self.plans = PlansStub(channel)
-            self.projects = ProjectsStub(channel)
-            self.slots = SlotsStub(channel)
-            self.releases = ReleasesStub(channel)
-            self.rollouts = RolloutsStub(channel)
-            self.subnets = NetworksStub(channel)
-            self.scheduler = SchedulerStub(channel)
-            self.diagnostics = DiagnosticsStub(channel)
-            self.exec = ExecStub(channel)
-            self.images = ImagesStub(channel)
+        self.local = LocalStub(channel)
+        self.control = ControlStub(channel)
+        self.ca = CAStub(channel)
+        self.keys = KeysStub(channel)
+        self.client_certificates = ClientCertificatesStub(channel)
+        self.logs = LogsStub(channel)
+        self.log = LogStub(channel)
+        self.plans = PlansStub(channel)
+        self.projects = ProjectsStub(channel)
+        self.slots = SlotsStub(channel)
+        self.releases = ReleasesStub(channel)
+        self.rollouts = RolloutsStub(channel)
+        self.subnets = NetworksStub(channel)
+        self.scheduler = SchedulerStub(channel)
+        self.diagnostics = DiagnosticsStub(channel)
+        self.exec = ExecStub(channel)
+        self.images = ImagesStub(channel)
 
     def info(self) -> local_pb2.InfoResponse:
         return self.local.Info(local_pb2.InfoRequest())

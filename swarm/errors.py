@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-# Compatibility with 0.3 and earlier: this name was importable from here.
-from typing import TYPE_CHECKING as TYPE_CHECKING  # noqa: PLC0414
 from typing import ClassVar, Final
 
 

@@ -229,10 +229,6 @@ class NodeTLSInfo:
     cert_issuer_subject: bytes = b""
     cert_issuer_public_key: bytes = b""
 
-    # Compatibility with the first release: the result of tls_info() had these attributes.
-    issuer_subject = property(lambda self: self.cert_issuer_subject)
-    issuer_public_key = property(lambda self: self.cert_issuer_public_key)
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamedGenericResource:

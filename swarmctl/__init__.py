@@ -13,12 +13,9 @@
 - ``images``: pushes images to the managers.
 - ``ui``: the web page.
 - ``lab``: a cluster on one machine, with a network namespace for each host.
-- ``compat``: deprecated parts of the library.
 - ``warnings``: warnings about specs, for the command line and the API process.
 - ``docker_snap``: detects Docker's snap, which cannot use our socket.
 - ``text``: helpers for user-facing text.
 
 This package imports ``swarm``. It reaches the agent and the managers only through their sockets.
 """
-
-import swarm  # noqa: F401  # makes the deprecated import paths of this package work

@@ -86,9 +86,6 @@ class CertificateError(WireError):
     """A certificate cannot be used."""
 
     def __init__(self, text: str, fault: CertFault = CertFault.INVALID) -> None:
-        # Compatibility with the first release: it passed the fault as the first argument.
-        if isinstance(text, StrEnum):
-            text, fault = fault, CertFault(text)
         super().__init__(text)
         self.fault = fault
 

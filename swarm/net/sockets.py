@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple
 
 from swarm.errors import HostError, InvalidArgumentError
 from swarm.linux import ipv6
-from swarm.util.files import private_directory as private_directory  # noqa: PLC0414  # was public here
 from swarm.util.ip import MAX_CONTROL_PACKET
 
 WILDCARDS: Final = ("0.0.0.0", "::")

@@ -20,7 +20,6 @@ import grpc
 import grpc.aio
 
 from swarm import errors
-from swarm.aliases import renamed_arguments
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2
 from swarm.api.docker.swarmkit.control_pb2_grpc import ControlStub
@@ -105,7 +104,6 @@ class SchedulerClient:
         call_timeout: the deadline for a call and its retries, in seconds.
     """
 
-    @renamed_arguments(open_="open_channel", patience="call_timeout")
     def __init__(
         self,
         targets: Sequence[str],
@@ -427,7 +425,6 @@ class SchedulerClient:
             await asyncio.sleep(backoff.failed())
 
 
-@renamed_arguments(patience="call_timeout")
 @asynccontextmanager
 async def connect(
     targets: Sequence[str],
@@ -475,7 +472,6 @@ async def connect(
                 log.error("the connections have failed", exc_info=running.exception())
 
 
-@renamed_arguments(patience="call_timeout")
 @asynccontextmanager
 async def connect_local(
     path: Path, *, call_timeout: float = CALL_TIMEOUT

@@ -5,6 +5,7 @@ Start reading at ``main``, which runs a command, and ``tree``, which maps comman
 - ``admin``, ``services``, ``deploy``, ``compose``, ``networking``, ``containers`` and ``tools``
   contain the commands.
 - ``views`` implements the most common ones, such as ``node ls``, without importing click.
+- ``missing_commands`` says what to use in place of ``swarm ps`` and the like.
 - ``parsing`` handles arguments and help, and ``printing`` handles output.
 - ``api`` is a lightweight Docker API client, used for nodes, networks, services, secrets, configs
   and settings. Other commands use gRPC through :mod:`swarm.client`.

@@ -12,7 +12,7 @@ from swarm.errors import HostError, InvalidArgumentError
 from swarm.ssh.address import address_of
 from swarmctl.cli.api import Api
 from swarmctl.cli.compose.alternatives import instead_of_flag
-from swarmctl.cli.containers import group as process
+from swarmctl.cli.missing_commands import ADVICE
 from swarmctl.cli.parsing.groups import Group
 from swarmctl.cli.parsing.options import flag, option
 from swarmctl.cli.printing.output import print_error
@@ -47,7 +47,6 @@ _COMMANDS: Final = {
     "protos": "swarmctl.cli.tools.protos:protos",
     "restore": "swarmctl.cli.admin.backup:restore",
     "rotate-keys": "swarmctl.cli.networking.gossip:rotate_keys",
-    "scheduler": "swarmctl.compat.command:scheduler",
     "secret": "swarmctl.cli.services.secrets_configs:secret",
     "service": "swarmctl.cli.services.commands:service",
     "stack": "swarmctl.cli.services.stack:stack",
@@ -58,9 +57,7 @@ _COMMANDS: Final = {
     "update": "swarmctl.cli.admin.settings:update",
 }
 
-_HOST_COMMANDS: Final = frozenset(
-    {"daemon", "docker-socket", "lab", "migrate", "process", *process.COMMANDS}
-)
+_HOST_COMMANDS: Final = frozenset({"daemon", "docker-socket", "lab", "migrate", "process"})
 """The commands that cannot work over SSH."""
 _WANTS_HELP: Final = "swarm.wants_help"
 
@@ -141,6 +138,8 @@ class _Root(Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] in ADVICE and not ctx.resilient_parsing:
+            raise click.ClickException(f"No such command {args[0]!r}. {ADVICE[args[0]]}")
         if args[0] in _DOCKER_COMMANDS and not ctx.resilient_parsing:
             ctx.obj = ctx.params["host"]
             raise DockerCommandError(f"No such command {args[0]!r}", ctx)
@@ -159,8 +158,6 @@ def _print_version(ctx: click.Context, _: click.Parameter, value: bool) -> None:
 @click.command(
     cls=_Root,
     lazy=_COMMANDS,
-    # Compatibility with 0.5 and earlier: these commands were at the top level.
-    unlisted=process.COMMANDS,
     headings=_HEADINGS,
     context_settings=_CONTEXT_SETTINGS,
     epilog="For containers, builds and volumes, use the docker command. The packages install the"
@@ -201,12 +198,10 @@ def _require_host(ctx: click.Context, host: str | None) -> None:
     if name not in _HOST_COMMANDS or ctx.meta[_WANTS_HELP]:
         return
     if address := address_of(host):
-        is_ambiguous = name in {"exec", "logs", "ps", "run", "stop"}
-        hint = f". For a project, use 'swarm compose {name}'" if is_ambiguous else ""
         raise InvalidArgumentError(
             f"'swarm {name}' works only on the host itself: log in with"
             f" '{address.login_command()}' and run it there, or run it here without"
-            f" {'--host' if host else 'SWARM_HOST'}{hint}"
+            f" {'--host' if host else 'SWARM_HOST'}"
         )
     if sys.platform != "linux":
         raise HostError(f"'swarm {name}' needs Linux: log in to a Linux host and run it there")

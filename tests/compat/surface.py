@@ -5,8 +5,8 @@ install it in a virtual environment and run::
 
     VENV/bin/python tests/compat/surface.py --record
 
-Without an option, it prints the recorded items that are missing. This script must work with every
-release, so it imports the old module paths and tolerates what a release lacks.
+Without an option, it prints the recorded items that are missing. This script must work with the
+previous release too.
 """
 
 from __future__ import annotations
@@ -21,13 +21,15 @@ import os
 import pkgutil
 import re
 import sys
-import warnings
 from collections.abc import Callable, Iterator
 from enum import Enum
-from importlib.util import find_spec
 from pathlib import Path
 
 import click
+
+from swarm.features import Feature
+from swarmctl.cli.tree import swarm as root
+from swarmctl.engineapi.routes import ROUTES
 
 RECORDED = Path(__file__).with_name("surface.txt")
 MODULES = (
@@ -41,11 +43,6 @@ MODULES = (
 
 
 def commands() -> Iterator[str]:
-    try:
-        root = importlib.import_module("swarm.cli.tree").swarm
-    except ModuleNotFoundError:
-        root = importlib.import_module("swarm.cli.main").swarm
-
     def walk(command: click.Command, name: str) -> Iterator[str]:
         yield f"command {name}"
         for param in command.params:
@@ -68,11 +65,7 @@ def commands() -> Iterator[str]:
 
 
 def routes() -> Iterator[str]:
-    try:
-        table = importlib.import_module("swarm.engineapi.routes").ROUTES
-    except ModuleNotFoundError:
-        return
-    yield from (f"route {method} {path}" for method, path in table)
+    yield from (f"route {method} {path}" for method, path in ROUTES)
 
 
 def protos() -> Iterator[str]:
@@ -121,7 +114,7 @@ def metrics() -> Iterator[str]:
 
 
 def labels() -> Iterator[str]:
-    for tree in _sources("swarm", "agent", "manager", *["swarmctl"] * bool(find_spec("swarmctl"))):
+    for tree in _sources("swarm", "agent", "manager", "swarmctl"):
         for node in ast.walk(tree):
             text = getattr(node, "value", None)
             if isinstance(text, str) and re.fullmatch(
@@ -133,8 +126,7 @@ def labels() -> Iterator[str]:
 
 def features() -> Iterator[str]:
     """Yield the features that nodes report to managers."""
-    if find_spec("swarm.features"):
-        yield from (f"feature {name}" for name in importlib.import_module("swarm.features").Feature)
+    yield from (f"feature {name}" for name in Feature)
 
 
 def modules() -> Iterator[str]:
@@ -176,26 +168,24 @@ def describe(name: str, value: object) -> Iterator[str]:
 
 def _parameters(function) -> Iterator[str]:
     """Yield each way to pass a parameter: ``name``, ``name@POSITION``, ``name=`` if optional."""
-    renamed = getattr(
-        function.__init__ if inspect.isclass(function) else function, "renamed_arguments", {}
-    )
     for index, (name, parameter) in enumerate(inspect.signature(function).parameters.items()):
         if name == "self" or parameter.kind not in {
             parameter.POSITIONAL_OR_KEYWORD,
             parameter.KEYWORD_ONLY,
         }:
             continue
-        for spelling in (name, *(old for old, new in renamed.items() if new == name)):
-            suffixes = [f"@{index}"] * (parameter.kind is parameter.POSITIONAL_OR_KEYWORD)
-            suffixes += ["="] * (parameter.default is not parameter.empty)
-            yield from (spelling + suffix for suffix in ("", *suffixes))
+        yield name
+        if parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
+            yield f"{name}@{index}"
+        if parameter.default is not parameter.empty:
+            yield f"{name}="
 
 
 def _module_names() -> Iterator[str]:
     for name in MODULES:
         yield name
         for child in pkgutil.iter_modules(getattr(importlib.import_module(name), "__path__", ())):
-            if not child.ispkg and name != "swarm.model":
+            if not child.ispkg:
                 yield f"{name}.{child.name}"
 
 
@@ -241,7 +231,7 @@ def json_output(swarm: Callable[..., str], worker: Callable[..., str]) -> set[st
         }
         for command in ("node ls", "network ls", "service ls", "info"):
             outputs[command] = swarm(*command.split(), "--format", "json")
-        for command in ("ps", "endpoints", "gossip"):
+        for command in ("process ps", "endpoints", "gossip"):
             outputs[command] = worker(*command.split(), "--format", "json")
     finally:
         worker("process", "rm", "-f", name)
@@ -308,9 +298,7 @@ def missing(recorded: list[str]) -> list[str]:
         match.groups() for item in recorded if (match := re.match(r"python ([\w.]+):?(\w*)", item))
     }
     for module, attribute in names:
-        with contextlib.suppress(
-            ImportError, AttributeError
-        ):  # deprecated names exist only on demand
+        with contextlib.suppress(ImportError, AttributeError):  # A module may import the name.
             imported = importlib.import_module(module)
             found.add(f"python {module}")
             found.update(describe(f"{module}:{attribute}", getattr(imported, attribute)))
@@ -318,7 +306,6 @@ def missing(recorded: list[str]) -> list[str]:
 
 
 if __name__ == "__main__":
-    warnings.simplefilter("ignore", DeprecationWarning)
     if sys.argv[1:] == ["--record"]:
         items = static() | _on_lab() | set(RECORDED.read_text().splitlines())
         RECORDED.write_text("".join(f"{item}\n" for item in sorted(items)))

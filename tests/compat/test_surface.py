@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from functools import partial
@@ -12,26 +11,16 @@ from compat import surface
 
 RECORDED = surface.RECORDED.read_text().splitlines()
 
-REMOVED = re.compile(
-    r"proto overswarm\.v1\.(Placement|NetworkWish) "  # renamed; the new messages are recorded
-    r"|python swarm\.identity\.certs:CertificateError\((fault@0|text@1)\)"  # see test_deprecated.py
-)
-"""What differs between the two releases of 0.1.0, so that a list cannot show both forms.
-
-Never add to this.
-"""
-
 
 def test_commands_routes_protos_metrics_labels_and_modules():
     listed = subprocess.run(
         [sys.executable, surface.__file__], capture_output=True, text=True, check=False
     )
     assert listed.returncode == 0, listed.stderr
-    assert [item for item in listed.stdout.splitlines() if not REMOVED.match(item)] == []
+    assert listed.stdout.splitlines() == []
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_a_loss_of_each_kind_is_noticed():
     lost = [
         "command swarm service ls --gone",

@@ -112,11 +112,10 @@ NOT_COMPARED = {
     "info": "describes our daemon, not an engine",
     **dict.fromkeys(("init", "join", "leave", "unlock"), "print only advice for the same program"),
     **dict.fromkeys(
-        ("attach", "exec", "logs", "ps", "rm", "run", "stop", "network connect",
-          "network disconnect"),
+        ("network connect", "network disconnect"),
         "work on our own containers, not on those of an engine",
     ),
-}  # fmt: skip
+}
 
 _AGE = re.compile(r"(less than a second|\d+ (seconds?|minutes)|about a minute) ago", re.IGNORECASE)
 

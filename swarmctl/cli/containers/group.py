@@ -8,7 +8,7 @@ import click
 
 from swarmctl.cli.parsing.groups import Group
 
-COMMANDS: Final = {
+_COMMANDS: Final = {
     "attach": "swarmctl.cli.networking.endpoint:attach",
     "detach": "swarmctl.cli.networking.endpoint:detach",
     "exec": "swarmctl.cli.containers.commands:exec_",
@@ -25,7 +25,7 @@ _HEADINGS: Final = {
 }
 
 
-@click.command(cls=Group, lazy=COMMANDS, headings=_HEADINGS)
+@click.command(cls=Group, lazy=_COMMANDS, headings=_HEADINGS)
 def process() -> None:
     """Run this host's programs in containers without an image.
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import importlib
 import sys
 from collections import deque
@@ -28,7 +27,6 @@ class Group(click.Group):
     Args:
         lazy: maps command names to import paths, such as ``swarmctl.cli.admin.node:node``. These
             commands are imported on first use, to keep start-up fast.
-        unlisted: like ``lazy``, for names that work but are hidden from the help and completion.
         headings: the sections in which the help lists the commands.
         settings: as :class:`click.Group`.
     """
@@ -37,21 +35,18 @@ class Group(click.Group):
         self,
         *,
         lazy: Mapping[str, str] | None = None,
-        unlisted: Mapping[str, str] | None = None,
         headings: Headings | None = None,
         **settings: Any,
     ) -> None:
         super().__init__(**settings)
-        self._unlisted = unlisted or {}
-        self._lazy = {**(lazy or {}), **self._unlisted}
+        self._lazy = lazy or {}
         self._headings = {**headings, "Other commands": "*"} if headings else {"Commands": "*"}
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands with their whole summaries, which click would cut short."""
         rows = []
         for name in self.list_commands(ctx):
-            command = self.get_command(ctx, name)
-            if command and not command.hidden:
+            if command := self.get_command(ctx, name):
                 summary = command.get_short_help_str(sys.maxsize)
                 rows.append((name, (name, summary)))
         write_sections(formatter, rows, self._headings)
@@ -65,9 +60,6 @@ class Group(click.Group):
             return super().get_command(ctx, name)
         module, _, attribute = self._lazy[name].partition(":")
         command: click.Command = getattr(importlib.import_module(module), attribute)
-        if name in self._unlisted:
-            command = copy.copy(command)  # another group may list it
-            command.hidden = True
         return command
 
     def resolve_command(

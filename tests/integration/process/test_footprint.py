@@ -10,7 +10,8 @@ import pytest
 @pytest.mark.long
 def test_a_start_loads_no_rarely_used_library(program: str) -> None:
     code = (
-        f"import sys, swarm.footprint; swarm.footprint.prepare(); import {program}.daemon;"
+        "import sys; from swarm.process.footprint import prepare; prepare();"
+        f"import {program}.daemon;"
         "print(*filter(sys.modules.get, sys.modules))"
     )
     loaded = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())

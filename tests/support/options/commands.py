@@ -56,8 +56,6 @@ UNTRIED = {
     # tests/integration/agent/test_config.py follows them into the daemon's configuration.
     "daemon": "*",
     "docker-socket": "--config",
-    # It runs until it is stopped, as in tests/lab/test_scheduler.py.
-    "scheduler run": "--cert --log-level --manager --service",
     # They change only a lab.
     "lab": "--name",
     "lab demo": "--encrypted",
@@ -499,15 +497,13 @@ COMMANDS = {
 
 
 def tree(command: click.Command = swarm, *path: str) -> Iterator[tuple[str, click.Command]]:
-    """Yield every command with its name. The top-level aliases of ``process`` are left out."""
+    """Yield every command with its name."""
     if path:
         yield " ".join(path), command
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
-            below = command.get_command(context, name)
-            if path or not below.hidden or name == "scheduler":
-                yield from tree(below, *path, name)
+            yield from tree(command.get_command(context, name), *path, name)
 
 
 def options_of(name: str, command: click.Command) -> dict[str, Option]:

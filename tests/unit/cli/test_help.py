@@ -14,8 +14,8 @@ def walk(context):
     yield context.command_path, context
     if isinstance(group := context.command, click.Group):
         for name in group.list_commands(context):
-            if not (command := group.get_command(context, name)).hidden:
-                yield from walk(click.Context(command, context, name, **command.context_settings))
+            command = group.get_command(context, name)
+            yield from walk(click.Context(command, context, name, **command.context_settings))
 
 
 @pytest.fixture(scope="module")

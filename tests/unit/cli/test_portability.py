@@ -36,7 +36,7 @@ def test_every_command_loads_with_all_that_it_may_import_later():
     )
     on_hosts = {target.partition(":")[0] for target in CALLS.values()} - {"swarmctl.cli.host_calls"}
     roots = graph.find_descendants("swarmctl.cli") - on_hosts - set(HOST_COMMANDS)
-    roots |= {"swarmctl.compat.command", "swarm.ssh.relay"}
+    roots.add("swarm.ssh.relay")
     for module in HOST_COMMANDS:
         graph.remove_module(module)
     for importer, imported in LINUX_IMPORTS:

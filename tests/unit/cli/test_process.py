@@ -2,15 +2,12 @@
 
 import shlex
 
-import click
 import pytest
 
 from swarmctl.cli.api import Api
 from swarmctl.cli.containers.image_hint import looks_like_image
 from swarmctl.cli.main import invoke
-from swarmctl.cli.tree import swarm
 
-NAMES = ["attach", "detach", "exec", "logs", "ps", "rm", "run", "stop"]
 IMAGE = "team/absent:1"
 
 
@@ -45,21 +42,11 @@ def suggestion(warning):
     return warning.partition("use: ")[2]
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_an_old_name_is_the_same_command_but_hidden(name):
-    context = click.Context(swarm)
-    old = swarm.get_command(context, name)
-    new = swarm.get_command(context, "process").get_command(context, name)
-    assert (old.callback, old.params) == (new.callback, new.params)
-    assert (old.hidden, new.hidden) == (True, False)
-
-
 def test_words_that_look_like_images():
     images = ["absent-program", "sh:1.2", "registry.example:5000/team/app@sha256:ab"]
     assert list(filter(looks_like_image, [*images, "sh", "/opt/app", "./app", "a b", ""])) == images
 
 
-@pytest.mark.parametrize("command", ["run", "process run"])
 @pytest.mark.parametrize(
     ("given", "meant"),
     [
@@ -69,8 +56,8 @@ def test_words_that_look_like_images():
         (f"-e PASSWORD=secret {IMAGE}", f"[OPTIONS] {IMAGE}"),
     ],
 )
-def test_run_names_an_image_before_any_error(run, command, given, meant):
-    status, output, (warning, error) = run(f"{command} {given}")
+def test_run_names_an_image_before_any_error(run, given, meant):
+    status, output, (warning, error) = run(f"process run {given}")
     assert (status, output) == (125, "")
     assert suggestion(warning) == f"docker run {meant}"
     assert error.startswith("Error: ")
@@ -79,10 +66,10 @@ def test_run_names_an_image_before_any_error(run, command, given, meant):
 @pytest.mark.parametrize(
     "given",
     [
-        "run -e PATH={folder} tool",
-        "run -v {folder}:/usr/local/bin tool",
-        "run -w {folder.parent} {folder.name}/tool",
-        "run sh",
+        "process run -e PATH={folder} tool",
+        "process run -v {folder}:/usr/local/bin tool",
+        "process run -w {folder.parent} {folder.name}/tool",
+        "process run sh",
         "service create -e PATH={folder} tool",
         "service create -w {folder.parent} {folder.name}/tool",
         "service create --image nginx tool",

@@ -11,6 +11,7 @@ import pytest
 from support import manual
 
 from swarm.errors import SwarmError
+from swarmctl.cli.missing_commands import ADVICE
 from swarmctl.cli.services.spec import new_spec
 from swarmctl.cli.tree import swarm
 
@@ -67,14 +68,13 @@ def commands(page):
         yield from ((words, False) for words in in_shell(re.sub(r"(?<=\w)\|[\w|]+", "", line)))
 
 
-def parse(words, *, is_complete, allows_hidden=False):
+def parse(words, *, is_complete):
     """Parse the arguments of a command, and raise an error if the manual should not show it.
 
     A command that is not complete, such as one in a sentence, may lack arguments and values.
     """
     command, name, context = swarm, "swarm", None
     while True:
-        assert allows_hidden or not command.hidden, f"{name} is deprecated"
         if {"--help", "--version"} & set(words[:1]):
             return
         try:
@@ -124,12 +124,14 @@ def _no_files(monkeypatch):
         monkeypatch.setattr(kind, "convert", lambda _, value, *__: value)
 
 
-def problems(page, *, allows_hidden=False):
+def problems(page, *, allows_removed=False):
     found = []
     for words, is_complete in commands(page):
+        if allows_removed and ADVICE.keys() & words[:1]:
+            continue
         try:
-            parse(words, is_complete=is_complete, allows_hidden=allows_hidden)
-        except (AssertionError, click.UsageError, SwarmError) as error:
+            parse(words, is_complete=is_complete)
+        except (AssertionError, click.ClickException, SwarmError) as error:
             found.append(f"swarm {shlex.join(words)}: {str(error).splitlines()[0]}")
     return found
 
@@ -140,7 +142,7 @@ def test_the_commands_of_the_manual():
     found = [
         f"{page.relative_to(manual.ROOT)}: {problem}"
         for page, text in texts.items()
-        for problem in problems(text, allows_hidden=page.name in ABOUT_EARLIER_RELEASES)
+        for problem in problems(text, allows_removed=page.name in ABOUT_EARLIER_RELEASES)
     ]
     assert not found, "\n".join(found)
 
@@ -153,7 +155,7 @@ def test_the_commands_of_the_manual():
         ("```sh\nswarm lab exec w1 -- swarm process run nginx\n```", "not as an image"),
         ("Run `swarm service create\nnginx`.", "not as an image"),
         ("Run `swarm service create IMAGE`.", "not as an image"),
-        ("Run `swarm ps -a`.", "ps is deprecated"),
+        ("Run `swarm ps -a`.", "No such command"),
         ("Run `swarm node list-all`.", "No such command"),
         ("Run `swarm join --encrypt-networks`.", "No such option"),
         ("```sh\necho x | sudo swarm secret create key\n```", "Missing"),

@@ -29,11 +29,10 @@ def test_limits_are_those_of_the_code():
 def test_every_command_is_listed():
     page = (DOCS / "reference/commands.md").read_text()
     section = page.partition("## Commands and their guides")[2].partition("\n## ")[0]
-    visible = [name for name, command in subcommands(swarm).items() if not command.hidden]
-    assert sorted(re.findall(r"`([\w-]+)`", section)) == sorted(visible)
+    assert sorted(re.findall(r"`([\w-]+)`", section)) == sorted(subcommands(swarm))
 
 
 def test_every_setting_of_a_new_cluster_is_documented():
     page = (DOCS / "reference/configuration.md").read_text()
-    options = [option.opts[0] for option in subcommands(swarm)["init"].params if not option.hidden]
+    options = [option.opts[0] for option in subcommands(swarm)["init"].params]
     assert [option for option in options if f"`{option}`" not in page] == []

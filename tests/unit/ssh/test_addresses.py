@@ -93,7 +93,7 @@ def no_ssh(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "command", ["daemon", "docker-socket on", "lab up", "migrate check", "process ps", "ps"]
+    "command", ["daemon", "docker-socket on", "lab up", "migrate check", "process ps"]
 )
 def test_a_command_for_the_host_itself_says_so(no_ssh, capsys, command):
     assert invoke(["--host", "ssh://u@shop", *command.split()]) == 1
