@@ -7,12 +7,11 @@ import gc
 import os
 import sys
 
-from swarm.errors import SwarmError
+from swarm.errors import InvalidArgumentError, SwarmError
 from swarm.process.daemon_socket import ssh_sessions
 from swarm.process.footprint import GC_THRESHOLDS
 from swarm.ssh.protocol import RUN_AGAIN, SERVER_COMMAND
 from swarmctl.cli.api import Api
-from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import print_error
 from swarmctl.cli.views import VIEWS, VIEWS_OF
 
@@ -34,7 +33,7 @@ def main() -> None:
 def invoke(arguments: list[str]) -> int:
     """Run a command and return its exit code; errors are printed as one line on standard error."""
     try:
-        compat_output.is_selected()  # refuses an unknown value before the command has any effect
+        _refuse_old_output()
         status = 0 if _run_view(*arguments) else _call(arguments)
         print(end="", flush=True)  # a closed pipe is noticed here, and not at exit
     except KeyboardInterrupt:
@@ -48,6 +47,15 @@ def invoke(arguments: list[str]) -> int:
         print_error(_cause_of(str(error)))
         return getattr(error, "exit_code", 1)
     return status
+
+
+def _refuse_old_output() -> None:
+    """Compatibility with 0.13: a script that selects the old format would misread our output."""
+    if os.environ.get("SWARM_OUTPUT") == "0.2":
+        raise InvalidArgumentError(
+            "SWARM_OUTPUT is no longer supported: unset it, and change the script to expect"
+            " the values that docker prints"
+        )
 
 
 def _cause_of(error: str) -> str:

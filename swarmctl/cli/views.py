@@ -15,20 +15,18 @@ from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import NotFoundError
 from swarm.util.port_ranges import MAX_LISTED_PORTS, show_ranges
 from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
-from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import (
     Labels,
     ListOptions,
     Row,
     columns,
-    go_time,
-    natural,
     print_objects,
     print_properties,
     short_image,
     show_ports,
 )
 from swarmctl.cli.printing.tasks import ENDED, print_tasks
+from swarmctl.text import go_time, natural
 
 _NODE_COLUMNS: Final = columns(
     "ID", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"
@@ -167,11 +165,6 @@ def list_networks(api: Api, options: ListOptions = _DEFAULT) -> None:
 def show_networks(api: Api, names: Sequence[str], *, form: str = "", verbose: bool = False) -> None:
     query = {"scope": "swarm", "verbose": int(verbose)}
     networks = [api.get(path("networks", name, **query)) for name in names]
-    if not verbose and "Status" not in form:
-        # Compatibility with 0.4 and earlier: scripts compare this output to detect changed
-        # networks, but the address counts change with every task in the swarm.
-        for network in networks:
-            network.pop("Status", None)
     print_objects(networks, form=form, kind="Network")
 
 
@@ -202,7 +195,7 @@ def list_services(api: Api, options: ListOptions = _DEFAULT) -> None:
         for service in by_name
     ]
     headings = _SERVICE_COLUMNS
-    if options.is_table and not compat_output.is_selected():
+    if options.is_table:
         for row, service in zip(rows, by_name, strict=True):
             row["Note"] = _old_version(api, service)
         if any(row["Note"] for row in rows):
@@ -234,14 +227,13 @@ def list_tasks(
         for task in publishing:
             if task["ServiceID"] in services:
                 with_addresses(services[task["ServiceID"]], task["Status"]["PortStatus"]["Ports"])
-    if options.quiet and not compat_output.is_selected():  # Like docker, print full IDs.
+    if options.quiet:  # Like docker, print full IDs.
         options = ListOptions(options.filters, options.form, no_trunc=True, quiet=True)
     print_tasks(tasks, {node["ID"]: hostname(node) for node in nodes}, options, resolve=resolve)
 
 
 def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: bool = False) -> None:
-    defaults = int(not compat_output.is_selected())
-    services = [api.get(path("services", name, insertDefaults=defaults)) for name in names]
+    services = [api.get(path("services", name, insertDefaults=1)) for name in names]
     ids = [service["ID"] for service in services]
     tasks, nodes = api.get(path("tasks", filters={"service": ids}), "/nodes")
     for service in services:
@@ -252,8 +244,6 @@ def show_services(api: Api, names: Sequence[str], *, form: str = "", pretty: boo
         if placement := service["Spec"]["TaskTemplate"].get("Placement"):
             # The API omits a zero, but scripts expect this command to print it.
             placement.setdefault("MaxReplicas", 0)
-        if compat_output.is_selected():
-            compat_output.add_zero_durations(service["Spec"])
     if not pretty:
         print_objects(services, form=form, kind="Service")
         return
@@ -330,8 +320,7 @@ def _task_counts(service: Row) -> str:
         return f"{status['RunningTasks']}/{mode['Replicated'].get('Replicas', 0)}"
     if not _mode(service).endswith("job"):
         limit = service["Spec"]["TaskTemplate"].get("Placement", {}).get("MaxReplicas")
-        shows_limit = limit and "Replicated" in mode and not compat_output.is_selected()
-        return f"{text} (max {limit} per node)" if shows_limit else text
+        return f"{text} (max {limit} per node)" if limit and "Replicated" in mode else text
     total = status["DesiredTasks"] + status["CompletedTasks"]
     total = mode.get("ReplicatedJob", {}).get("TotalCompletions", total)
     return f"{text} ({status['CompletedTasks']}/{total} completed)"
@@ -340,8 +329,7 @@ def _task_counts(service: Row) -> str:
 def _mode(service: Row) -> str:
     """Return the service's mode as ``docker service ls`` shows it, such as ``replicated job``."""
     name = next(iter(service["Spec"]["Mode"]), "")
-    separator = "-" if compat_output.is_selected() else " "
-    return re.sub("(?<=[a-z])(?=[A-Z])", separator, name).lower()
+    return re.sub("(?<=[a-z])(?=[A-Z])", " ", name).lower()
 
 
 def _image(service: Row) -> str:

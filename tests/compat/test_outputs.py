@@ -1,55 +1,25 @@
 """Scripts see the values and exit codes that a release gave them. Additions need no change here.
 
-``outputs/VERSION.txt`` has one value per line, from that release's own daemon and command. To
-record a release, add it to ``RELEASES`` and run its first test with ``RECORD=VERSION``.
+The one file in ``outputs`` is from the previous release's own daemon and command, with one value
+per line. To replace it, set ``LAST`` to that release and run this test with ``RECORD=VERSION``.
 """
 
 from __future__ import annotations
 
-import functools
 import json
 import os
 import re
 import shlex
 from contextlib import nullcontext
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from support.lab.labs import clean_lab
-from support.lab.releases import (
-    V0_2,
-    V0_3,
-    V0_4,
-    V0_5,
-    V0_6,
-    V0_7,
-    V0_8,
-    V0_9,
-    V0_10,
-    V0_11,
-    V0_12,
-    V0_13,
-    Release,
-)
+from support.lab.releases import LAST, Release
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
-RELEASES = {
-    "0.2": V0_2,
-    "0.3": V0_3,
-    "0.4": V0_4,
-    "0.5": V0_5,
-    "0.6": V0_6,
-    "0.7": V0_7,
-    "0.8": V0_8,
-    "0.9": V0_9,
-    "0.10": V0_10,
-    "0.11": V0_11,
-    "0.12": V0_12,
-    "0.13": V0_13,
-}
 RECORD = os.environ.get("RECORD", "")
 OUTPUTS = Path(__file__).with_name("outputs")
 
@@ -68,7 +38,7 @@ service create --name zero --replicas 0 --update-delay 0s -- true
 service create --name job --mode replicated-job -- true
 service create --name Each --mode global -p mode=host,published=7001,target=71 \
     -p mode=host,published=7002,target=72 -- sh -c 'echo hello; exec sleep 600'
-run -d --name box --network blue --ip 10.9.0.99 -l a=1 -p 7100:80 -- sleep 600
+process run -d --name box --network blue --ip 10.9.0.99 -l a=1 -p 7100:80 -- sleep 600
 """  # noqa: E501
 
 COMMANDS = """
@@ -98,16 +68,16 @@ service ps --format json Each job
 service ps --format '{{.Image}}' web
 service ps -q job
 service logs Each
-ps --format json -f name=box
+process ps --format json -f name=box
 endpoints --format json blue
 join-token -q worker
-run --rm -- sh -c 'exit 3'
-run --rm -- /absent
-run --rm --network absent -- true
-exec box sh -c 'exit 4'
-exec absent true
-logs absent
-rm absent
+process run --rm -- sh -c 'exit 3'
+process run --rm -- /absent
+process run --rm --network absent -- true
+process exec box sh -c 'exit 4'
+process exec absent true
+process logs absent
+process rm absent
 service inspect absent
 service inspect -f '{{.Absent}}' web
 service rm absent
@@ -170,7 +140,7 @@ def swarm(tmp_path_factory):
     """Runs a command line on a manager that has the objects of ``SETUP``."""
     program, daemons = ("swarm",), nullcontext()
     if RECORD:
-        release = Release.extract(RELEASES[RECORD], tmp_path_factory.mktemp("release") / RECORD)
+        release = Release.extract(LAST, tmp_path_factory.mktemp("release") / RECORD)
         program, daemons = (*release.python, "-m", "swarmctl.cli.main"), release.daemons()
     with clean_lab("outp") as lab, daemons:
         lab.up(managers=1, workers=0)
@@ -187,22 +157,11 @@ def swarm(tmp_path_factory):
         yield run
 
 
-@pytest.fixture(scope="module")
-def output_in(swarm):
-    """Returns what the commands print with a value of ``SWARM_OUTPUT``, and runs them only once."""
-
-    @functools.cache
-    def output(form):
-        with patch.dict(os.environ, SWARM_OUTPUT=form):
-            return list(observe(swarm))
-
-    return output
-
-
-@pytest.mark.parametrize("version", [RECORD] if RECORD else RELEASES)
-def test_values_and_exit_codes(output_in, version):
-    observed, recorded = output_in("0.2" if version == "0.2" else ""), OUTPUTS / f"{version}.txt"
+def test_values_and_exit_codes(swarm):
+    observed = list(observe(swarm))
+    (recorded,) = OUTPUTS.iterdir()
     if RECORD:
+        recorded = recorded.rename(OUTPUTS / f"{RECORD}.txt")
         recorded.write_text("".join(f"{line}\n" for line in observed))
     values = dict(line.partition(" = ")[::2] for line in observed)
     changed = [
@@ -211,11 +170,3 @@ def test_values_and_exit_codes(output_in, version):
         if line not in observed
     ]
     assert not changed, "\n".join(changed)
-
-
-def test_an_unknown_format_is_refused_before_anything_changes(swarm, monkeypatch):
-    with monkeypatch.context() as patched:
-        patched.setenv("SWARM_OUTPUT", "2")
-        refused = swarm("network rm Red")
-    assert (refused.returncode, "use 0.2" in refused.stderr) == (1, True)
-    assert swarm("network inspect Red").returncode == 0

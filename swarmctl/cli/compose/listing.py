@@ -23,8 +23,6 @@ from swarmctl.cli.printing.output import (
     Labels,
     Row,
     columns,
-    go_time,
-    natural,
     print_list,
     short_image,
     show_ports,
@@ -33,6 +31,7 @@ from swarmctl.cli.printing.output import (
 )
 from swarmctl.cli.stacks import by_project
 from swarmctl.cli.views import with_addresses
+from swarmctl.text import go_time, natural
 
 _STATES: Final = click.Choice(
     ["created", "running", "exited", "removing", "dead", "unknown", "paused", "restarting"]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from swarmctl.cli.printing.output import Row, natural, timestamp
+from swarmctl.cli.printing.output import Row, timestamp
 from swarmctl.cli.views import hostname
+from swarmctl.text import natural
 
 _STATES: Final = {
     "starting": "running",

@@ -24,7 +24,8 @@ from swarmctl.cli.parsing.options import (
     pass_client,
     repeatable,
 )
-from swarmctl.cli.printing.output import ListOptions, columns, natural, print_warning
+from swarmctl.cli.printing.output import ListOptions, columns, print_warning
+from swarmctl.text import natural
 
 ATTACH_TIMEOUT: Final = 60
 _network_argument = click.argument("name", metavar="NETWORK", shell_complete=complete_networks)

@@ -7,7 +7,7 @@ from swarm.contract import PREDEFINED_LABEL
 from swarm.errors import NotFoundError
 from swarm.model import Network
 from swarm.util.lookup import lookup
-from swarmctl.cli.printing.output import natural
+from swarmctl.text import natural
 
 
 def all_networks(client: Client) -> list[Network]:

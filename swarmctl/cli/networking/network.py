@@ -205,7 +205,7 @@ def ls(api: Api, options: ListOptions) -> None:
 @network.command()
 @_networks_argument
 @format_option
-@flag("-v, --verbose", "Include services, address usage and the endpoints on other hosts")
+@flag("-v, --verbose", "Include services and the endpoints on other hosts")
 @pass_api
 def inspect(api: Api, names: tuple[str, ...], form: str, verbose: bool) -> None:
     """Display detailed information on one or more networks."""

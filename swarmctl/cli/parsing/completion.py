@@ -10,7 +10,7 @@ import click
 
 from swarm.errors import SwarmError
 from swarmctl.cli.api import Api, path
-from swarmctl.cli.printing.output import natural
+from swarmctl.text import natural
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

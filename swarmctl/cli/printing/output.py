@@ -10,10 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple, Self
 
-import swarmctl.text
 from swarm.docker.times import rfc3339 as rfc3339  # noqa: PLC0414
 from swarm.util.durations import SECOND
-from swarmctl.cli.printing import compat_output
 from swarmctl.text import printable as printable  # noqa: PLC0414
 
 Row = Mapping[str, Any]
@@ -25,18 +23,6 @@ _NOT_IN_HEADINGS: Final = ("json", "split", "join", "title", "lower", "upper", "
 
 _CONTROL: Final = rb"\x1b(?!\[[\d;]*m)|[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f\x7f]|\xc2[\x80-\x9f]"
 """Pattern for control characters in UTF-8, other than tabs, line breaks and colour codes."""
-
-
-def go_time(text: str) -> str:
-    """Format an API timestamp for display, as Go prints times."""
-    return text if compat_output.is_selected() else swarmctl.text.go_time(text)
-
-
-def natural(name: str) -> list[Any]:
-    """Return a key for natural sorting, in which ``w2`` precedes ``w10``."""
-    if compat_output.is_selected():
-        return swarmctl.text.natural(name.lower())
-    return swarmctl.text.natural(name)
 
 
 def columns(*names: str, **headings: str) -> dict[str, str]:
@@ -127,7 +113,7 @@ def print_objects(objects: Sequence[Row], *, form: str, kind: str = "") -> None:
         indent = None if form else 4
         print(json.dumps(list(objects), indent=indent))
         return
-    if kind and not compat_output.is_selected():
+    if kind:
         from swarmctl.cli.printing.go_types import typed
 
         objects = [typed(kind, item) for item in objects]
@@ -138,11 +124,7 @@ def print_objects(objects: Sequence[Row], *, form: str, kind: str = "") -> None:
 def _render(pattern: str, value: Row) -> str:
     from swarm.docker import template
 
-    if not compat_output.is_selected():
-        return template.render(pattern, value)
-    from swarmctl.cli.printing.compat_templates import FUNCTIONS, untyped
-
-    return template.render(pattern, untyped(value), functions=FUNCTIONS)
+    return template.render(pattern, value)
 
 
 def print_properties(properties: Iterable[tuple[str, str]]) -> None:
@@ -248,20 +230,15 @@ def show_ports(ports: Iterable[Row], mode: str) -> str:
             continue
         for address in _addresses(port):
             by_address.setdefault(address, []).append(port)
-    is_old_format = compat_output.is_selected()
-    find_ranges = compat_output.port_ranges if is_old_format else _ranges
-    separator = "," if is_old_format else ", "
     entries = []
     for address in sorted(by_address):
-        for protocol, numbers, targets in find_ranges(by_address[address]):
+        for protocol, numbers, targets in _ranges(by_address[address]):
             entries.append(f"{address}:{_range(numbers)}->{_range(targets)}/{protocol}")
-    return separator.join(entries)
+    return ", ".join(entries)
 
 
 def show_task_ports(ports: Iterable[Row]) -> str:
     """Format the host ports of a task. As in Docker, they are not merged into ranges."""
-    if compat_output.is_selected():
-        return show_ports(ports, "host")
     entries = []
     for port in ports:
         mapping = f"{port.get('PublishedPort', 0)}->{port.get('TargetPort', 0)}/{port['Protocol']}"
@@ -303,7 +280,7 @@ def _range(numbers: Sequence[int]) -> str:
 def short_image(image: str) -> str:
     """Strip the digest and default registry from a tagged image, as Docker does in lists."""
     name = image.partition("@")[0]
-    if compat_output.is_selected() or name.startswith("/") or ":" not in name.rpartition("/")[2]:
+    if name.startswith("/") or ":" not in name.rpartition("/")[2]:
         return image
     return re.sub(r"^(?:(?:index\.)?docker\.io/)?(?:library/(?!.*/))?", "", name)
 

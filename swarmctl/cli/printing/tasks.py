@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import (
     ListOptions,
     Row,
@@ -13,12 +12,12 @@ from swarmctl.cli.printing.output import (
     has_label,
     is_table,
     matches,
-    natural,
     short_image,
     show_task_ports,
     since,
     timestamp,
 )
+from swarmctl.text import natural
 
 MAX_ERROR: Final = 30
 _COLUMNS: Final = columns(
@@ -38,7 +37,7 @@ def print_tasks(
     """Print tasks by slot, newest first. Without ``resolve``, show IDs instead of names."""
     rows = []
     seen = set()
-    indents = options.form == "table" if compat_output.is_selected() else is_table(options.form)
+    indents = is_table(options.form)
     for task in sorted(tasks, key=lambda task: _order(task, _name(task, resolve=resolve))):
         name = _name(task, resolve=resolve)
         node_id = task.get("NodeID", "")
@@ -59,9 +58,6 @@ def _name(task: Row, *, resolve: bool = True) -> str:
 def _order(task: Row, name: str) -> tuple[Any, ...]:
     age = -timestamp(task["CreatedAt"])
     has_ended = task["DesiredState"] in ENDED
-    if compat_output.is_selected():
-        service, _, place = name.rpartition(".")
-        return natural(service), task.get("Slot", 0), place, has_ended, age
     return natural(name), age, has_ended
 
 

@@ -16,7 +16,6 @@ from swarm.errors import NotFoundError, SwarmError
 from swarm.util.durations import SECOND
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.parsing.options import flag, option, parse_time, pass_api
-from swarmctl.cli.printing import compat_output
 from swarmctl.cli.printing.output import ID_LENGTH, harmless
 from swarmctl.cli.views import hostname
 
@@ -146,8 +145,6 @@ class _Prefixes:
         with contextlib.suppress(NotFoundError):
             task = self._api.get(path("tasks", task_id))
             slot = task.get("Slot") or 0
-            if not slot and compat_output.is_selected():
-                slot = node_id
             name = f"{task['ServiceAnnotations']['Name']}.{slot}.{name}"
         return f"{name}@{node}    | "
 

@@ -25,14 +25,13 @@ from swarmctl.cli.printing.output import (
     ListOptions,
     Row,
     columns,
-    go_time,
     harmless,
-    natural,
     print_objects,
     print_properties,
     since,
     timestamp,
 )
+from swarmctl.text import go_time, natural
 
 MAX_FILE: Final = 1 << 20
 """Maximum number of bytes read for a secret or config. The managers enforce the exact limits."""

@@ -60,3 +60,11 @@ def test_the_scheduler_is_built_in(refusal, words):
 def test_completion_after_a_missing_command_is_no_error():
     context = click.Context(swarm, resilient_parsing=True)
     assert swarm.resolve_command(context, ["ps"]) == (None, None, [])
+
+
+def test_the_old_output_format_is_refused(refusal, monkeypatch):
+    """Compatibility with 0.13: it had this format."""
+    monkeypatch.setenv("SWARM_OUTPUT", "0.2")
+    assert "SWARM_OUTPUT is no longer supported: unset it" in refusal("completion", "bash")
+    monkeypatch.setenv("SWARM_OUTPUT", "0.13")
+    assert invoke(["completion", "bash"]) == 0

@@ -10,7 +10,6 @@ from swarmctl.cli.printing.output import (
     Labels,
     ago,
     harmless,
-    natural,
     print_list,
     print_objects,
     print_properties,
@@ -19,6 +18,7 @@ from swarmctl.cli.printing.output import (
     show_ports,
     timestamp,
 )
+from swarmctl.text import natural
 
 ROWS = [{"ID": "abc", "Name": "w2", "Up": True}, {"ID": "d", "Name": "w10", "Up": False}]
 COLUMNS = {"ID": "NETWORK ID", "Name": "NAME"}
