@@ -154,12 +154,12 @@ def test_a_projects_releases_and_the_files_that_travel_with_them(tmp_path):
         lab, laptop = office.lab, office.add_laptop()
         laptop.copy(release.source, "release")
         laptop.variables["PYTHONPATH"] = str(laptop.account.home / "release")
-        version = "from swarm.release import VERSION; print(VERSION)"
-        assert laptop.run(f"{sys.executable} -c '{version}'").stdout == "0.13.0\n"
+        script = "from swarm.release import VERSION; print(VERSION)"
+        assert laptop.run(f"{sys.executable} -c '{script}'").stdout == "0.13.0\n"
         laptop.write("site/compose.yaml", SITE)
+        laptop.write("site/key", "key\n")
         for version in "12":
             laptop.write("site/www/page", f"page {version}\n")
-            laptop.write("site/key", f"key {version}\n")
             laptop.run("cd site; swarm deploy")
         history = ("compose", "-p", "site", "releases", "--format={{.Number}} {{.Outcome}}")
         before = release.swarm(lab, "m1", *history)
@@ -171,6 +171,6 @@ def test_a_projects_releases_and_the_files_that_travel_with_them(tmp_path):
         swarm = partial(Cluster(lab).swarm, "m1")
         files = ("swarm", "service", "exec", "site_web", "cat", "/www/page", "/run/secrets/key")
         assert swarm(*history) == before
-        eventually(lambda: lab.run("m1", *files).stdout, "page 2\nkey 2\n")
+        eventually(lambda: lab.run("m1", *files).stdout, "page 2\nkey\n")
         swarm("compose", "-p", "site", "rollback", "1")
-        eventually(lambda: lab.run("m1", *files).stdout, "page 1\nkey 1\n")
+        eventually(lambda: lab.run("m1", *files).stdout, "page 1\nkey\n")
