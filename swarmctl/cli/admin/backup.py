@@ -200,7 +200,7 @@ def _read(file: str) -> bytes:
 
 def _passphrase(file: Any, *, confirm: bool) -> str:
     if file is not None:
-        return first_line(file, "the passphrase file")
+        return first_line(file, f"the passphrase file {file.name}")
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error", GetPassWarning)  # never echo the passphrase

@@ -14,8 +14,9 @@ from typing import Any, Final
 
 from swarm.docker.convert import Json
 from swarm.errors import InvalidArgumentError
+from swarm.util.sizes import parse_size
+from swarm.util.text import decode
 
-_SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?([kmgtp]?)i?b?", re.ASCII | re.IGNORECASE)
 VARIABLE: Final = re.compile(
     r"^\s*(?:export\s+)?([A-Za-z_]\w*)\s*(?:[=:]|$)", re.ASCII | re.MULTILINE
 )
@@ -98,12 +99,7 @@ def _strings(value: Json | list[str]) -> dict[str, str]:
 
 
 def _bytes(value: int | str) -> int:
-    if match := _SIZE.fullmatch(str(value)):
-        exponent = ("", "k", "m", "g", "t", "p").index(match[2].lower())
-        return int(float(match[1]) * 1024**exponent)
-    if str(value) == "-1":
-        return -1
-    raise InvalidArgumentError(f"{value!r} is not a size such as 64m")
+    return -1 if str(value) == "-1" else parse_size(str(value))
 
 
 def _read_env_file(file: Json, read_variables: ReadVariables) -> Mapping[str, str]:
@@ -111,7 +107,7 @@ def _read_env_file(file: Json, read_variables: ReadVariables) -> Mapping[str, st
     if not path.exists() and not file.get("required", True):
         return {}
     try:
-        text = path.read_text(encoding="utf-8-sig", errors="replace")
+        text = decode(path.read_bytes(), f"the env_file {path}")
     except OSError as error:
         raise InvalidArgumentError(f"cannot read the env_file {path}: {error.strerror}") from error
     # Compose cannot interpolate a name with a dot or hyphen.

@@ -17,6 +17,7 @@ from swarm.identity.unlock import format_unlock_key, parse_unlock_key
 from swarm.net.tls import client_context
 from swarm.util import text
 from swarm.util.files import read_texts
+from swarmctl.cli.deploy.compose_forms import complete
 
 NOW = datetime.now(UTC)
 ROOT = new_root(NOW)
@@ -99,3 +100,10 @@ def test_a_request_body_is_utf_8():
     assert go_json.parse_untrusted("[1]".encode("utf-8-sig")) == [1]
     with pytest.raises(ValueError, match="send it as UTF-8"):
         go_json.parse_untrusted("[1]".encode("utf-16"))
+
+
+def test_an_env_file_of_compose_2_24_is_utf_8(tmp_path):
+    (tmp_path / "env").write_bytes(b"a.b=caf\xe9")
+    project = {"services": {"web": {"env_file": [{"path": str(tmp_path / "env")}]}}}
+    with pytest.raises(InvalidArgumentError, match=r"the env_file .*env has .* save it as UTF-8"):
+        complete(project, ["web"], lambda *_: {})
