@@ -15,6 +15,7 @@ from urllib.parse import urlencode
 
 from swarm.docker import sockets
 from swarm.docker.activation import users_command
+from swarm.docker.blocking_client import Request
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, UnavailableError
 from swarm.images.blobs import CHUNK_BYTES
 from swarm.images.inspection import inspect_image
@@ -123,9 +124,7 @@ class EngineExport:
             raise UnavailableError(f"the Docker API at {self.path} is not available") from error
         with sock:
             try:
-                sock.sendall(f"GET {path} HTTP/1.0\r\nHost: swarm\r\n\r\n".encode())
-                with http.client.HTTPResponse(sock) as response:
-                    response.begin()
+                with Request(sock, "GET", path).response() as response:
                     _check_status(response, subject)
                     yield response
             except _BROKEN as error:

@@ -4,6 +4,7 @@ Start reading at ``client`` or ``convert``.
 
 - ``client`` calls a container engine. ``upgrade`` opens raw streams to it, and ``frames`` encodes
   and decodes container output.
+- ``blocking_client`` sends requests without an event loop.
 - ``sockets`` opens all connections, and ``activation`` keeps them from starting a stopped Docker.
 - ``containers`` has the types of an engine's container descriptions.
 - ``convert`` translates between SwarmKit's messages and Docker's JSON, using the tables in

@@ -1,11 +1,13 @@
-"""Reduces the memory use of daemons."""
+"""Reduces the memory use of daemons, and the time that commands take to start."""
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import importlib
 import os
 import sys
+from collections.abc import Iterator
 from typing import Final
 
 GC_THRESHOLDS: Final = (50_000, 20, 50)
@@ -23,11 +25,22 @@ def prepare() -> None:
     # call exec.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     # structlog loads rich whenever it is installed, which takes 4 MiB, and has no option against
-    # that. A None entry makes an import fail, so rich is hidden for this one import.
-    if "rich" not in sys.modules:
-        sys.modules["rich"] = None  # type: ignore[assignment]
+    # that.
+    with hidden_module("rich"):
         importlib.import_module("structlog")
-        del sys.modules["rich"]
+
+
+@contextlib.contextmanager
+def hidden_module(name: str) -> Iterator[None]:
+    """Make a module that is not loaded yet seem to be missing, for all threads."""
+    if name in sys.modules:
+        yield
+        return
+    sys.modules[name] = None  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        del sys.modules[name]
 
 
 def imported() -> None:

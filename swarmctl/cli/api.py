@@ -1,19 +1,17 @@
-"""A client for the Docker API on the daemon's ``docker.sock``.
-
-It uses no HTTP library, because importing one would take longer than most commands.
-"""
+"""A client for the Docker API on the daemon's ``docker.sock``."""
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import os
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, BinaryIO, Final
 from urllib.parse import quote, urlencode
 
-from swarm.contract import DOCKER_SOCKET, USER_AGENT
+from swarm.contract import DOCKER_SOCKET
 from swarm.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -24,6 +22,13 @@ from swarm.errors import (
     error_of,
 )
 from swarm.process.daemon_socket import DaemonUnreachableError, socket_path, why_unreachable
+from swarm.process.footprint import hidden_module
+
+# http.client loads ssl if it can, which adds 6 ms to every command. No command uses it for HTTPS.
+with hidden_module("ssl"):
+    from http.client import HTTPException, HTTPResponse
+
+    from swarm.docker.blocking_client import Request
 
 CALL_TIMEOUT: Final = 60.0
 """Request timeout in seconds. It allows for the API process starting on the first request."""
@@ -34,6 +39,7 @@ SWARM_INFO: Final = "/info?swarm=1"
 NODE_INFO: Final = f"{SWARM_INFO}&local=1"
 """Request path for this node's swarm status, which is available without a manager."""
 
+_INCOMPLETE: Final = "the daemon's response is incomplete"
 _ERRORS: Final[Mapping[int, type[SwarmError]]] = {
     400: InvalidArgumentError,
     404: NotFoundError,
@@ -61,8 +67,9 @@ class Api:
 
         Several paths are fetched concurrently and give a list.
         """
-        responses = [self._send("GET", target, None) for target in targets]
-        documents = [_json(response) for response in responses]
+        with contextlib.ExitStack() as stack:
+            requests = [stack.enter_context(self._send("GET", target)) for target in targets]
+            documents = [_json(self._read(request)) for request in requests]
         return documents if len(targets) > 1 else documents[0]
 
     def call(
@@ -73,19 +80,21 @@ class Api:
         headers: Mapping[str, str] | None = None,
     ) -> Any:
         """Send a request and return the JSON response, or None if the body is empty."""
-        return _json(self._send(method, target, body, headers=headers))
+        with self._send(method, target, body, headers=headers) as request:
+            return _json(self._read(request))
 
     def post(self, target: str, body: object = None, timeout: float = CALL_TIMEOUT) -> None:
         """Send a request whose status alone matters. Podman answers some with plain text."""
-        _read(self._send("POST", target, body, timeout))
+        with self._send("POST", target, body, timeout) as request:
+            self._read(request)
 
     def stream(self, target: str) -> BinaryIO:
         """GET a path without a timeout, and return the response body as a stream.
 
         Reading raises UnavailableError if the stream is cut.
         """
-        headers = {"Connection": "close"}
-        return _content(self._send("GET", target, None, None, headers, protocol="1.1"))
+        with self._send("GET", target, timeout=None) as request:
+            return io.BufferedReader(_Stream(self._response(request)))
 
     def user_header(self) -> tuple[str, str]:
         """Return the HTTP header that names the user for the audit log."""
@@ -95,62 +104,74 @@ class Api:
 
         return User(user_name(self.host)).to_metadata()
 
+    @contextlib.contextmanager
     def _send(
         self,
         method: str,
         target: str,
-        body: object,
+        body: object = None,
         timeout: float | None = CALL_TIMEOUT,
         headers: Mapping[str, str] | None = None,
-        *,
-        protocol: str = "1.0",
-    ) -> BinaryIO:
-        """Send a request, and return the response, which the caller must close."""
-        data = b"" if body is None else json.dumps(body).encode()
-        fields = {"Host": "swarm", "User-Agent": USER_AGENT, "Content-Length": len(data)}
-        if data:  # The engine's own routes insist on it.
-            fields["Content-Type"] = "application/json"
+    ) -> Iterator[Request]:
+        """Send a request, and translate the errors of reading its response within the block."""
+        fields = dict(headers or {})
+        data = None
+        if body is not None:
+            data = json.dumps(body).encode()
+            fields["Content-Type"] = "application/json"  # The engine's own routes insist on it.
         if method != "GET":
             fields.update([self.user_header()])
-        fields.update(headers or {})
-        lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
-        head = f"{method} {target} HTTP/{protocol}\r\n{lines}\r\n"
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(timeout)
             try:
                 connection.connect(self._socket)
-                connection.sendall(head.encode() + data)
+                request = Request(connection, method, target, data, fields)
             except OSError as error:
-                raise self._unreachable() or DaemonUnreachableError.at(self._daemon) from error
-            return io.BufferedReader(_Response(connection.dup(), self._unreachable))
+                reason = why_unreachable(self._daemon)
+                raise reason or DaemonUnreachableError.at(self._daemon) from error
+            try:
+                yield request
+            except TimeoutError as error:
+                raise UnavailableError("the daemon is not responding") from error
+            except (HTTPException, ConnectionError) as error:
+                raise UnavailableError(_INCOMPLETE) from error
 
-    def _unreachable(self) -> SwarmError | None:
-        return why_unreachable(self._daemon)
+    def _response(self, request: Request) -> HTTPResponse:
+        """Return a response whose body is still to be read. Raise if it reports an error."""
+        try:
+            response = request.response()
+        except ConnectionError as error:
+            silence = UnavailableError("the daemon closed the connection without responding")
+            raise why_unreachable(self._daemon) or silence from error
+        if response.status < 400:
+            return response
+        with response:
+            raise _error(response.status, response.read())
+
+    def _read(self, request: Request) -> bytes:
+        with self._response(request) as response:
+            return response.read()
 
 
-class _Response(io.RawIOBase):
-    """Reads a connection. If that ends before the first byte, it raises what ``explain`` finds."""
+class _Stream(io.RawIOBase):
+    """A response's body, which raises UnavailableError if it is cut."""
 
-    def __init__(self, connection: socket.socket, explain: Callable[[], SwarmError | None]) -> None:
-        self._connection = connection
-        self._explain = explain
-        self._has_begun = False
+    def __init__(self, response: HTTPResponse) -> None:
+        self._response = response
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
         try:
-            count = self._connection.recv_into(buffer)
-        except ConnectionResetError:
-            count = 0
-        if not count and not self._has_begun and (reason := self._explain()):
-            raise reason
-        self._has_begun = True
-        return count
+            return self._response.readinto1(buffer)
+        except (HTTPException, ConnectionError) as error:
+            raise UnavailableError(
+                "the connection to the daemon broke off: run the command again"
+            ) from error
 
     def close(self) -> None:
-        self._connection.close()
+        self._response.close()
         super().close()
 
 
@@ -166,65 +187,11 @@ def path(*parts: str, **query: object) -> str:
     return f"{text}?{urlencode(values, errors='surrogateescape')}" if values else text
 
 
-def _read(response: BinaryIO) -> bytes:
-    try:
-        with response:
-            return _content(response).read()
-    except TimeoutError as error:
-        raise UnavailableError("the daemon is not responding") from error
-
-
-def _json(response: BinaryIO) -> Any:
-    data = _read(response)
+def _json(data: bytes) -> Any:
     try:
         return json.loads(data) if data.strip() else None
     except ValueError as error:
-        raise UnavailableError("the daemon's response is incomplete") from error
-
-
-def _content(response: BinaryIO) -> BinaryIO:
-    """Consume a response's headers and return its body stream. Raise if it reports an error."""
-    status = response.readline().split(b" ", 2)
-    headers = set()
-    while line := response.readline().strip():
-        headers.add(line.lower())
-    if b"transfer-encoding: chunked" in headers:
-        response = io.BufferedReader(_Chunks(response))
-    if len(status) < 2:
-        raise UnavailableError("the daemon closed the connection without responding")
-    code = int(status[1])
-    if code < 400:
-        return response
-    with response:
-        body = response.read()
-    raise _error(code, body)
-
-
-class _Chunks(io.RawIOBase):
-    """Decodes a chunked body. Importing ``http.client`` would slow the command's start."""
-
-    def __init__(self, source: BinaryIO) -> None:
-        self._source = source
-        self._chunk = io.BytesIO()
-        self._is_complete = False
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not (count := self._chunk.readinto(buffer)) and not self._is_complete:
-            size = int(self._source.readline() or b"0", 16)
-            self._chunk = io.BytesIO(self._source.read(size))
-            if not self._source.readline():
-                raise UnavailableError(
-                    "the connection to the daemon broke off: run the command again"
-                )
-            self._is_complete = size == 0
-        return count
-
-    def close(self) -> None:
-        self._source.close()
-        super().close()
+        raise UnavailableError(_INCOMPLETE) from error
 
 
 def _error(status: int, body: bytes) -> SwarmError:
