@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 import structlog
 import uvloop
 
-from agent import config
+from agent import config, upgrade_check
 from agent.api.containers import Containers
 from agent.api.docker import DockerSocket
 from agent.api.new_networks import create_network
@@ -106,6 +106,11 @@ def main(arguments: list[str] | None = None) -> int:
     try:
         if os.geteuid() != 0:
             raise HostError("the daemon needs root: it creates network namespaces and interfaces")
+        run_dir = options.run_dir.absolute()
+        if reason := upgrade_check.refusal(version(), run_dir, options.state_dir):
+            Notifier.from_environment().failed(reason)
+            print(f"swarm daemon: {reason}", file=sys.stderr)  # noqa: T201
+            return upgrade_check.REFUSED
         allow_many()
         os.umask(0o077)  # Files that others need get their modes explicitly.
         with _locked(options.run_dir):
@@ -308,24 +313,26 @@ async def _until_signalled(
 def _locked(run_dir: Path) -> Iterator[None]:
     """Lock the run directory, because two daemons on one directory would undo each other's work.
 
+    The lock file also tells the next daemon which release has run here.
+
     Raises:
         PreconditionError: another daemon holds the lock.
         HostError: the directory cannot be used.
     """
     RunDirectory(run_dir).prepare()
-    path = run_dir / "daemon.lock"
+    path = run_dir / upgrade_check.LOCK_FILE
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            holder = os.read(fd, 32).decode("ascii", "replace").strip() or "unknown"
+            holder = os.read(fd, 32).decode("ascii", "replace").partition(" ")[0] or "unknown"
             raise PreconditionError(
                 f"another daemon (process {holder}) uses {run_dir}: "
                 "stop it, or choose another --run-dir"
             ) from error
         os.ftruncate(fd, 0)
-        os.write(fd, str(os.getpid()).encode())
+        os.write(fd, f"{os.getpid()} {version()}".encode())
         yield
     finally:
         os.close(fd)

@@ -122,15 +122,22 @@ add_shared_files() {
   find "$root" -path "$tree" -prune -o ! -type d -printf '/%P\n' | sort > "$tree/FILES"
 }
 
+upgrade_check() { # print a function that runs agent/upgrade_check.py with the Python that is its argument
+  printf 'upgrade_check() {\n  "$1" -IB - %s /etc/swarm/daemon.toml <<"END_OF_PYTHON"\n' "$version"
+  cat agent/upgrade_check.py
+  printf 'END_OF_PYTHON\n}\n\n'
+}
+
 script() { # FILE: print it with the functions that it uses
   printf '#!/bin/sh\nset -e\n'
+  if grep -q check_upgrade "$1"; then upgrade_check; fi
   cat deploy/packaging/hooks.sh "$1"
 }
 
 build_deb() {
   local file=$output/overswarm_${version}_$debian_arch.deb
   mkdir "$root/DEBIAN"
-  for name in postinst prerm postrm; do script deploy/packaging/debian/$name | install /dev/stdin "$root/DEBIAN/$name"; done
+  for name in preinst postinst prerm postrm; do script deploy/packaging/debian/$name | install /dev/stdin "$root/DEBIAN/$name"; done
   sed -e "s/@VERSION@/$version/" -e "s/@ARCHITECTURE@/$debian_arch/" -e "s/@SIZE@/$(du -sk "$root" | cut -f1)/" \
     deploy/packaging/debian/control > "$root/DEBIAN/control"
   grep ^/etc/ "$tree/FILES" > "$root/DEBIAN/conffiles"
@@ -141,11 +148,13 @@ build_deb() {
 
 build_rpm() {
   { cat "$tree/FILES"; find "$root/usr/share/doc" -mindepth 1 -type d -printf '%%dir /usr/share/doc/%P\n'; echo $home; } > "$work/files"
+  upgrade_check | sed 's/%/%%/g' > "$work/upgrade_check.sh"
   cp -al "$root" "$work/buildroot"  # rpmbuild deletes it
   rpmbuild -bb --quiet --target "$arch-linux" --buildroot "$work/buildroot" --dbpath "$work/rpmdb" --define "_topdir $work/rpm" \
     --define "_rpmdir $output" --define '_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' \
     --define "_binary_payload w$level.zstdio" --define "overswarm_version $version" --define "file_list $work/files" \
-    --define "hooks $PWD/deploy/packaging/hooks.sh" deploy/packaging/rpm/overswarm.spec >/dev/null
+    --define "upgrade_check $work/upgrade_check.sh" --define "hooks $PWD/deploy/packaging/hooks.sh" \
+    deploy/packaging/rpm/overswarm.spec >/dev/null
   echo "$output/overswarm-$version-1.$arch.rpm"
 }
 

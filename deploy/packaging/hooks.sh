@@ -15,6 +15,13 @@ daemon_runs() {
   esac
 }
 
+# Ends the script if this release cannot take over from the installed one (agent/upgrade_check.py, which deploy/package.sh puts
+# into upgrade_check). Only a refusal does that, so that a damaged installation can be repaired.
+check_upgrade() {
+  [ -x /usr/lib/overswarm/bin/python3 ] || return 0
+  upgrade_check /usr/lib/overswarm/bin/python3 || [ $? != 78 ] || exit 1
+}
+
 start_for_the_first_time() {
   systemctl --quiet enable swarm.socket swarm.service
   if has_systemd; then systemctl start swarm.socket swarm.service; fi

@@ -155,7 +155,7 @@ def _table(nft: Nftables, family: str, name: str) -> str:
 def _log(run_dir: Path) -> str:
     """Return the end of the daemon's log, from its log file or from the journal."""
     try:
-        pid = int((run_dir / "daemon.lock").read_text())
+        pid = int((run_dir / "daemon.lock").read_text().partition(" ")[0])
         log = Path(f"/proc/{pid}/fd/1").resolve()
         if log.is_file():
             with log.open("rb") as file:

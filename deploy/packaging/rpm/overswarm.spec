@@ -20,6 +20,11 @@ Overswarm runs services on a cluster of hosts, and connects their containers
 through private networks. It works with the docker command and stack files,
 and can take over a running Docker swarm.
 
+%pre
+%include %{upgrade_check}
+%include %{hooks}
+check_upgrade
+
 %post
 %include %{hooks}
 create_group

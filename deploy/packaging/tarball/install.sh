@@ -26,6 +26,7 @@ case $* in
     [ -d $home ] || "$here$home/bin/python3" -IB -c \
       'from agent.linux.nftables_version import version_problem; raise SystemExit(version_problem())' \
       || die "nothing was installed"
+    check_upgrade
     if [ -d $home ]; then finish=restart_if_running; else finish=start_for_the_first_time; fi
     # The installed version stays complete until the new one is, for example if the disk is full.
     rm -rf $home.new $home.old
