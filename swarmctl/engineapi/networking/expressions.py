@@ -2,17 +2,12 @@
 
 RE2 has the same syntax as Docker and runs in linear time, so the cost of a search is predictable.
 Cheap searches run inline, and the others in a child process with a CPU time limit.
-
-Compatibility with 0.3 and earlier: Python's syntax, such as ``^(?!test)``, is also accepted. Such
-expressions always run in the child process.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-import re
 import resource
 import subprocess
 import sys
@@ -32,6 +27,7 @@ MAX_WAIT_SECONDS: Final = 30.0
 
 _INLINE_LENGTH: Final = 2048  # characters of all expressions
 _INLINE_MEMORY: Final = 64 << 10  # for one compiled expression
+_CHILD_MEMORY: Final = 128 << 20  # Docker takes a larger expression for an invalid one too
 _INLINE_STEPS: Final = 2_000_000  # RE2's instructions times the characters searched
 _COMPILE_STEPS: Final = 64  # the cost of compiling one instruction
 
@@ -64,7 +60,7 @@ def _compile_if_cheap(patterns: Sequence[str], texts: Collection[str]) -> list[A
     instructions_left = _INLINE_STEPS // steps_per_instruction
     expressions = []
     for pattern in patterns:
-        expression = _compile_re2(pattern, _INLINE_MEMORY)
+        expression = _compile(pattern, _INLINE_MEMORY)
         if expression is None:
             return None
         instructions_left -= expression.programsize
@@ -74,10 +70,8 @@ def _compile_if_cheap(patterns: Sequence[str], texts: Collection[str]) -> list[A
     return expressions
 
 
-def _compile_re2(pattern: str, memory: int) -> Any:
-    """Compile a pattern with RE2, or return None if RE2 does not support it."""
-    if "{," in pattern:  # RE2 would take Python's a{,3} literally, and no name has braces
-        return None
+def _compile(pattern: str, memory: int) -> Any:
+    """Compile a pattern with RE2, or return None if it is invalid or needs more memory."""
     options = re2.Options()
     options.max_mem = memory
     options.never_capture = True
@@ -98,7 +92,7 @@ def _search_in_child(patterns: Sequence[str], texts: Collection[str]) -> set[str
     child = subprocess.run(command, input=request, capture_output=True, check=False)
     if child.returncode:
         raise InvalidArgumentError(
-            "the filter is too complex: use fewer or simpler regular expressions, in RE2's syntax"
+            "the filter is too complex: use fewer or simpler regular expressions"
         )
     return set(json.loads(child.stdout))
 
@@ -108,10 +102,8 @@ def _child() -> None:
     resource.setrlimit(resource.RLIMIT_CPU, (seconds, seconds))
     resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY, MAX_MEMORY))
     patterns, texts = json.load(sys.stdin)
-    expressions = []
-    for pattern in patterns:
-        with contextlib.suppress(re.error, OverflowError):
-            expressions.append(_compile_re2(pattern, re2.Options().max_mem) or re.compile(pattern))
+    compiled = (_compile(pattern, _CHILD_MEMORY) for pattern in patterns)
+    expressions = [expression for expression in compiled if expression is not None]
     json.dump(list(_matching(expressions, texts)), sys.stdout)
 
 

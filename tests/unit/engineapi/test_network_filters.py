@@ -29,10 +29,9 @@ async def test_the_syntax_is_dockers(pattern):
     assert await expressions.search([pattern], ["blue", "a-1"]) == {"blue"}
 
 
-async def test_pythons_syntax_still_works():
-    patterns = ["^r(?!a)", r"lue\Z", r"(e)\1", "^pi{,2}nk", "(?x) t a n", "a{99999999999999999999}"]
-    colours = {"red", "blue", "green", "pink", "tan"}
-    assert await expressions.search(patterns, {*colours, "rain"}) == colours
+async def test_a_pattern_that_docker_cannot_compile_matches_nothing():
+    patterns = ["^r(?!a)", r"(e)\1", "^pi{,2}nk", "(", "^blue"]
+    assert await expressions.search(patterns, {"red", "blue", "green", "pink"}) == {"blue"}
 
 
 @pytest.mark.parametrize(
@@ -43,12 +42,12 @@ async def test_nothing_backtracks(pattern):
 
 
 async def test_a_slow_search_is_refused_and_delays_no_cheap_one(monkeypatch):
-    slow = asyncio.create_task(expressions.search(["(?=a)(a+)+!"], ["a" * 63]))
+    slow = asyncio.create_task(expressions.search([".{1000}" * 100 + "!"], ["a" * 1_000_000]))
     await asyncio.sleep(0)
     monkeypatch.setattr(expressions, "MAX_WAIT_SECONDS", 0)
     assert await expressions.search(["^b"], ["blue"]) == {"blue"}
     with pytest.raises(UnavailableError, match="try again"):
-        await expressions.search(["(?=b)"], ["blue"])
+        await expressions.search(["b" * 3000], ["blue"])
     with pytest.raises(InvalidArgumentError, match="too complex"):
         await slow
 
