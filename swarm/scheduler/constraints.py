@@ -70,7 +70,7 @@ def check_constraints(placement: bytes | None) -> None:
 def is_well_formed(placement: bytes | None) -> bool:
     """Return whether all placement constraints have a key, an operator and a value.
 
-    Compatibility with 0.1 and earlier: malformed constraints could be stored.
+    Stored data: before 0.2, managers accepted malformed constraints.
     """
     return _is_well_formed(placement)  # the cache takes no keyword arguments
 

@@ -11,6 +11,7 @@ from swarm.settings.compose import CONTAINER_NAME, FIRST_NODE, HEALTH, PINNED_NO
 from swarm.specs import parse, placement_of
 
 _SPELLINGS: Final = ("node.id==", "node.id == ")
+"""Stored data: before 0.14, a temporary pin had the second spelling."""
 
 
 def pin_of(spec: ServiceSpec) -> str:
@@ -21,7 +22,7 @@ def pin_of(spec: ServiceSpec) -> str:
     recorded = labels.get(PINNED_NODE, labels.get(FIRST_NODE))
     if recorded is not None:
         return recorded if any(prefix + recorded in named for prefix in _SPELLINGS) else ""
-    # Compatibility with 0.11 and earlier: only the spelling marks a permanent pin.
+    # Stored data: before 0.12, only the spelling marked a permanent pin.
     is_deployed = HEALTH in labels or CONTAINER_NAME in labels
     if is_deployed and len(named) == 1 and " " not in named[0]:
         return named[0].partition("==")[2]

@@ -49,15 +49,10 @@ def set_health_mode(spec: ServiceSpec) -> None:
         labels_of(spec)[HEALTH] = HealthMode.STRICT if rolls_back else HealthMode.PATIENT
 
 
-def set_fallback(spec: ServiceSpec, cluster: ClusterState) -> None:
-    """Let containers reach a service's starting tasks, unless its file says otherwise.
-
-    A deployed service without the label keeps its behaviour.
-    """
+def set_fallback(spec: ServiceSpec) -> None:
+    """Let containers reach a service's starting tasks, unless its file says otherwise."""
     labels = labels_of(spec)
-    deployed = cluster.services.get(spec.annotations.name)
-    has_default = deployed is None or FALLBACK in labels_of(deployed.spec)
-    if has_default and FALLBACK not in labels and not is_job(spec):
+    if FALLBACK not in labels and not is_job(spec):
         labels[FALLBACK] = "false" if labels.get(DISCOVERY) == "healthy" else "true"
 
 

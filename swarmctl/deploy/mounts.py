@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Container
 from typing import Final
 
 from swarm.api.docker.swarmkit import specs_pb2
@@ -11,7 +12,8 @@ from swarm.api.docker.swarmkit.types_pb2 import Driver
 from swarm.docker.convert import Json
 from swarm.docker.replica_volumes import SLOT_TEMPLATE, normal_target, replica_volume
 from swarm.util.sizes import parse_size
-from swarmctl.deploy.model import Project, Report
+from swarmctl.deploy.model import ClusterState, Project, Report
+from swarmctl.deploy.specs import mounts_of
 from swarmctl.deploy.values import choice, escape_template, file_mode
 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108
@@ -19,7 +21,7 @@ _DRIVE: Final = re.compile(r"[a-zA-Z]:")
 _TMPFS_DEFAULTS: Final = frozenset({"", "rw", "noexec", "nosuid", "nodev"})
 
 
-def mounts(project: Project, key: str, report: Report) -> list[Mount]:
+def mounts(project: Project, key: str, cluster: ClusterState, report: Report) -> list[Mount]:
     """Return a service's mounts, ordered by their targets."""
     service = project.services[key]
     translated = []
@@ -27,17 +29,22 @@ def mounts(project: Project, key: str, report: Report) -> list[Mount]:
         translated.append(_tmpfs(f"{_SHARED_MEMORY}:size={service['shm_size']}", report))
     translated.extend(_tmpfs(entry, report) for entry in service.get("tmpfs", ()))
     translated.extend(_mount(project, key, entry, report) for entry in service.get("volumes", ()))
+    deployed = cluster.services.get(project.service_name(key))
+    known = {mount.target for mount in mounts_of(deployed.spec)} if deployed else set()
     by_target = {}
     for mount in translated:
-        _check_paths(mount, report)
+        _check_paths(mount, known, report)
         target = normal_target(mount.target)
         mount.target = escape_template(target)
         by_target[target] = mount
     return [by_target[target] for target in sorted(by_target)]
 
 
-def _check_paths(mount: Mount, report: Report) -> None:
-    """Report paths that are not absolute, which an engine would refuse under Compose."""
+def _check_paths(mount: Mount, known: Container[str], report: Report) -> None:
+    """Report paths that are not absolute, which an engine would refuse under Compose.
+
+    ``known`` has the targets that the service is deployed with.
+    """
     source = mount.source if mount.type == specs_pb2.MOUNT_TYPE_BIND else ""
     if path := next(filter(_DRIVE.match, (source, mount.target)), ""):
         report.refuse(
@@ -45,9 +52,9 @@ def _check_paths(mount: Mount, report: Report) -> None:
             " give the volume a longer name"
         )
     elif not mount.target.startswith(("/", "{{")):
-        # Compatibility with 0.5: it mounted these below the root, and so they are not refused.
         target = normal_target(mount.target)
-        report.warn(f"{mount.target} is not an absolute path, and is mounted at {target}")
+        if target not in known:  # Stored data: before 0.14, it was mounted below the root.
+            report.refuse(f"{mount.target} is not an absolute path: write {target}")
 
 
 def _mount(project: Project, key: str, entry: Json, report: Report) -> Mount:

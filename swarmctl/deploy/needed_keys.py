@@ -26,7 +26,8 @@ def check_needed_keys(
     problems = dict(_problems(project, key))
     deployed = cluster.services.get(spec.annotations.name)
     recorded = labels_of(deployed.spec).get(IGNORED_KEYS) if deployed else ""
-    # A service from another client or an earlier release lacks the label, and may have any key.
+    # A service without the label may have any key. Another client has created it, or it is older.
+    # Stored data: before 0.14, deployments did not record the keys.
     known = list(problems) if recorded is None else recorded.split(",")
     for name, problem in problems.items():
         (report.warn if name in known else report.refuse)(problem)

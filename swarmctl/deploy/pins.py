@@ -13,18 +13,10 @@ from swarmctl.deploy.specs import labels_of
 
 _PIN: Final = "node.id=="
 
-_UNLABELLED_FIRST_PIN: Final = "node.id == "
-"""Compatibility with 0.7 and earlier: they recognise a temporary pin by this spelling alone.
-
-It therefore needs no label when it is read. It is also still written, or their ``swarm deploy``
-would make the pin permanent.
-"""
-
 
 def pin(spec: ServiceSpec, node_id: str, *, is_temporary: bool) -> None:
     """Keep a service on a node."""
-    prefix = _UNLABELLED_FIRST_PIN if is_temporary else _PIN
-    spec.task.placement.constraints.append(prefix + node_id)
+    spec.task.placement.constraints.append(_PIN + node_id)
     labels_of(spec)[PINNED_NODE] = node_id
     if is_temporary:
         labels_of(spec)[FIRST_NODE] = node_id
@@ -55,4 +47,5 @@ def remove_first_pin(spec: ServiceSpec) -> None:
     if node_id := labels_of(spec).pop(FIRST_NODE, ""):
         labels_of(spec)[PINNED_NODE] = ""
         constraints = spec.task.placement.constraints
+        # Stored data: before 0.14, a temporary pin had spaces around its operator.
         constraints[:] = [text for text in constraints if text.replace(" ", "") != _PIN + node_id]

@@ -3,8 +3,8 @@
 As under Compose, such a file keeps its mode and its owner, so a program that starts as root and
 then becomes that owner can read it. The node gives it to the service's user if that user could not.
 
-A service that was deployed without the label :data:`PRIVATE_FILES` may rely on all its users
-reading its files, so those stay as they are.
+Stored data: before 0.14, services lacked the label :data:`PRIVATE_FILES`, as those of other clients
+do. Such a service may rely on all its users reading its files, so those stay as they are.
 """
 
 from __future__ import annotations

@@ -6,31 +6,23 @@ failure of its node, but not after the exit status 0.
 
 from __future__ import annotations
 
-from swarm.api.docker.swarmkit import specs_pb2, types_pb2
+from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.settings.compose import MAY_FINISH
-from swarmctl.deploy import compat_restarts
 from swarmctl.deploy.lifecycle import has_restart_policy
 from swarmctl.deploy.model import ClusterState, Project, StackService
 from swarmctl.deploy.specs import is_global, is_job, labels_of
 
 
 def adapt_restarts(project: Project, service: StackService, cluster: ClusterState) -> None:
-    """Decide what the exit status 0 means for a service, from what its tasks have done so far."""
+    """Decide what the exit status 0 means for a service."""
     spec = service.spec
     if is_job(spec):
         return
-    tasks = cluster.tasks_of(service.name)
-    exits = sum(task.status.state == types_pb2.TASK_STATE_COMPLETE for task in tasks)
     if not has_restart_policy(project.services[service.key]):
-        is_repeating = exits > 1
-        if not is_repeating and compat_restarts.keeps_restarting(spec, cluster):
-            spec.task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
-            service.notes.append("has no restart: always restarted, until its tasks next change")
-        else:
-            service.notes.append(
-                "has no restart: always restarted after a failure, but not after exit 0"
-            )
+        service.notes.append(
+            "has no restart: always restarted after a failure, but not after exit 0"
+        )
     stays_down = spec.task.restart.condition != specs_pb2.RESTART_CONDITION_ANY
     if stays_down and not spec.endpoint.ports and not _is_guarded_server(spec, cluster):
         labels_of(spec)[MAY_FINISH] = "true"

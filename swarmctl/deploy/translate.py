@@ -77,7 +77,7 @@ def translate(project: Project, cluster: ClusterState, *, prune: bool = False) -
     for key in TopologicalSorter(graph).static_order():
         service_report = report.about(f"service {key}")
         try:
-            spec = _service_spec(project, key, stack.files, service_report)
+            spec = _service_spec(project, key, stack.files, cluster, service_report)
             _check_spec(project, key, spec, service_report)
             _check_addressing(spec, service_report)
         except InvalidArgumentError as error:
@@ -86,7 +86,6 @@ def translate(project: Project, cluster: ClusterState, *, prune: bool = False) -
         except ValueError as error:  # protobuf refuses a number that does not fit its field
             service_report.refuse(f"a number is negative or too large ({error})")
             continue
-        set_fallback(spec, cluster)
         check_needed_keys(project, key, spec, cluster, service_report)
         name = spec.annotations.name
         if name in stack.services:
@@ -141,7 +140,11 @@ def _dependencies(project: Project, key: str) -> dict[str, Json]:
 
 
 def _service_spec(
-    project: Project, key: str, files: dict[FileName, FileSpec], report: Report
+    project: Project,
+    key: str,
+    files: dict[FileName, FileSpec],
+    cluster: ClusterState,
+    report: Report,
 ) -> ServiceSpec:
     service = project.services[key]
     deploy = service.get("deploy", {})
@@ -169,8 +172,9 @@ def _service_spec(
     elif updates.ListFields():
         report.warn("update_config and rollback_config are ignored: the service runs as a job")
     set_health_mode(spec)
+    set_fallback(spec)
     container = container_spec(project, key, report)
-    container.mounts.extend(mounts(project, key, report))
+    container.mounts.extend(mounts(project, key, cluster, report))
     container.pids_limit = pids_limit(service)
     add_files(container, project, service, files)
     logging = service.get("logging", {})

@@ -97,38 +97,12 @@ def test_a_new_volume_starts_here_and_is_not_pinned_for_good(cluster, deployed):
 def test_the_label_makes_a_pin_temporary_however_it_is_spelt(cluster):
     spec = only(deploy(cluster, db=DATA)).spec
     assert spec.annotations.labels[FIRST_NODE] == "m1"
-    spec.task.placement.constraints[:] = ["node.id==m1", "node.role==manager"]
+    assert (spec.task.placement.constraints, pinned_node(spec)) == (["node.id==m1"], "")
+    spec.task.placement.constraints[:] = ["node.id == m1", "node.role==manager"]
     assert pinned_node(spec) == ""
     remove_first_pin(spec)
     assert spec.task.placement.constraints == ["node.role==manager"]
     assert FIRST_NODE not in spec.annotations.labels
-
-
-def test_a_temporary_pin_keeps_the_form_of_earlier_releases(cluster, deployed):
-    """They must not take it for a permanent one, and theirs must not cause an update."""
-    stack = deploy(cluster, db=DATA)
-    assert only(stack).spec.task.placement.constraints == ["node.id == m1"]
-    del only(stack).spec.annotations.labels[FIRST_NODE]
-    state = replace(having(deployed(stack), "m1"), homes={})
-    again = deploy(state, db=DATA)
-    assert only(again).first_node == "m1"
-    assert [step.action for step in plan(again, state)] == ["keep"]
-
-
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {"deploy": {"placement": {"constraints": ["node.role==worker"]}}},
-        {"deploy": {"labels": {"overswarm.sticky": "false"}}},
-        {"deploy": {"labels": {"overswarm.sticky": "true"}}},
-        {"deploy": {"mode": "replicated-job", "labels": {"overswarm.schedule": "@daily"}}},
-        {"mem_reservation": "1000"},
-        {"platform": "linux/riscv64"},
-    ],
-)
-def test_a_new_volume_is_elsewhere_if_the_file_says_so(cluster, settings):
-    service = deploy(cluster, db=DATA | settings).services["shop_db"]
-    assert (service.first_node, pinned_node(service.spec)) == ("", "")
 
 
 def test_a_drained_node_gets_no_new_volume(cluster):
@@ -303,9 +277,12 @@ def test_a_mount_with_a_drive_letter_is_an_error(cluster, entry):
     assert "e:/d is not an absolute path" in error
 
 
-def test_a_relative_target_is_named(cluster):
+def test_a_relative_target_is_refused_unless_it_is_deployed(cluster, deployed):
     relative = {"volumes": [DATA["volumes"][0] | {"target": "data"}]}
-    only(deploy(cluster, db=relative), "data is not an absolute path, and is mounted at /data")
+    stack = deploy(cluster, db=relative)
+    assert stack.report.errors == ["service db: data is not an absolute path: write /data"]
+    again = deploy(having(deployed(stack), "m1"), db=relative)
+    assert [mount.target for mount in only(again).spec.task.container.mounts] == ["/data"]
 
 
 def test_a_writer_on_the_volumes_node_is_an_error(cluster):

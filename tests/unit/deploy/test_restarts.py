@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from swarm.api.docker.swarmkit import specs_pb2, types_pb2
-from swarm.api.docker.swarmkit.objects_pb2 import Task
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.model import EngineDescription
 from swarm.reports.rollout import SlotPhase, SlotReport
 from swarm.settings.addressing import DISCOVERY, FALLBACK
 from swarm.settings.compose import CONTAINER_NAME, HEALTH, MAY_FINISH
+from swarmctl.deploy.changes import changed_settings, replaces_tasks
 from swarmctl.deploy.model import Project
 from swarmctl.deploy.plan import describe, plan
 from swarmctl.deploy.translate import complete, translate
@@ -35,19 +35,6 @@ def deploy(cluster, with_checks=(), **changes):
     return stack, stack.services["shop_web"].spec, " ".join(" ".join(lines).split())
 
 
-@pytest.fixture
-def from_0_5(cluster, deployed):
-    state = deployed(deploy(cluster)[0])
-    for service in state.services.values():
-        for label in (HEALTH, CONTAINER_NAME):
-            del service.spec.annotations.labels[label]
-    task = state.services["shop_web"].spec.task
-    task.restart.condition = specs_pb2.RESTART_CONDITION_ANY
-    task.container.command[:] = ["serve"]
-    task.container.ClearField("args")
-    return state
-
-
 def test_a_service_without_restart_may_finish(cluster):
     _, spec, text = deploy(cluster)
     assert spec.task.restart.condition == specs_pb2.RESTART_CONDITION_ON_FAILURE
@@ -55,24 +42,21 @@ def test_a_service_without_restart_may_finish(cluster):
     assert "has no restart" not in deploy(cluster, restart="always")[2]
 
 
-def test_an_upgrade_restarts_nothing(from_0_5):
-    _, spec, text = deploy(from_0_5)
-    assert text.startswith("keep job shop_migrate update service shop_web")
-    assert spec.task.restart.condition == specs_pb2.RESTART_CONDITION_ANY
+def test_new_labels_and_an_equivalent_command_restart_nothing(cluster, deployed):
+    state = deployed(deploy(cluster)[0])
+    for service in state.services.values():
+        for label in (HEALTH, CONTAINER_NAME):
+            del service.spec.annotations.labels[label]
+    container = state.services["shop_web"].spec.task.container
+    container.command[:] = ["serve"]
+    container.ClearField("args")
+    assert deploy(state)[2].startswith("keep job shop_migrate update service shop_web")
 
 
-def test_the_policy_of_0_5_ends_with_the_next_change(from_0_5):
-    assert "shop_web changes image, label" in (text := deploy(from_0_5, image="app:2")[2])
-    assert "restart_policy" in text
-
-
-def test_a_command_that_0_5_repeats_is_stopped(from_0_5):
-    status = types_pb2.TaskStatus(state=types_pb2.TASK_STATE_COMPLETE)
-    from_0_5.tasks.extend([Task(service_id="shop_web", status=status)] * 2)
-    _, spec, text = deploy(from_0_5)
-    assert "restart service shop_web" in text
+def test_removing_restart_from_the_file_takes_effect(cluster, deployed):
+    _, spec, text = deploy(deployed(deploy(cluster, restart="always")[0]))
+    assert "restart service shop_web changes restart_policy" in text
     assert spec.task.restart.condition == specs_pb2.RESTART_CONDITION_ON_FAILURE
-    assert MAY_FINISH in spec.annotations.labels
 
 
 @pytest.mark.parametrize(
@@ -146,7 +130,7 @@ def fallback_of(cluster, labels=()):
         ({FALLBACK: "no"}, "no"),
     ],
 )
-def test_new_services_have_the_fallback_unless_their_file_says_otherwise(
+def test_services_have_the_fallback_unless_their_file_says_otherwise(
     cluster, deployed, labels, value
 ):
     stack, actual = fallback_of(cluster, labels)
@@ -155,13 +139,13 @@ def test_new_services_have_the_fallback_unless_their_file_says_otherwise(
     assert fallback_of(deployed(stack))[1] == "true"
 
 
-def test_an_existing_service_gets_the_fallback_only_on_request(cluster, deployed):
+def test_a_deployed_service_gets_the_fallback_without_a_restart(cluster, deployed):
     state = deployed(deploy(cluster)[0])
     del state.services["shop_web"].spec.annotations.labels[FALLBACK]
-    assert "keep service shop_web" in deploy(state)[2]
-    assert fallback_of(state, {"other": "change"})[1] is None
-    text = deploy(state, deploy={"labels": {FALLBACK: "true"}})[2]
-    assert text.startswith("keep job shop_migrate update service shop_web")
+    _, spec, _ = deploy(state)
+    assert spec.annotations.labels[FALLBACK] == "true"
+    (change,) = changed_settings(spec, state.services["shop_web"].spec, state)
+    assert not replaces_tasks(change, spec, state)
 
 
 def test_the_plan_says_where_starting_tasks_can_be_reached(cluster):
