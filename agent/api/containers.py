@@ -26,7 +26,7 @@ from swarm.errors import (
     SwarmError,
 )
 from swarm.settings import policy
-from swarm.settings.ineffective_restrictions import check_labels, check_mode
+from swarm.settings.ineffective_labels import check_labels, check_mode
 from swarm.settings.labels import Place
 from swarm.util.files import from_json
 from swarm.util.lookup import lookup

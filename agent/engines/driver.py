@@ -56,7 +56,7 @@ from swarm.errors import (
 from swarm.linux.netns import netns_exists
 from swarm.linux.peers import below
 from swarm.settings import policy
-from swarm.settings.ineffective_restrictions import check_labels, check_mode
+from swarm.settings.ineffective_labels import check_labels, check_mode
 from swarm.settings.labels import Place
 from swarm.util.backoff import Backoff
 from swarm.util.disk import on_disk

@@ -1,5 +1,6 @@
-"""Tolerates labels that an earlier release stored, but that would be refused today.
+"""Tolerates stored labels that would be refused today.
 
+Stored data: each release has validated fewer labels than the next.
 They never block an update that leaves them unchanged. ``swarm doctor`` reports them.
 """
 

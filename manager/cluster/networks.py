@@ -18,7 +18,7 @@ from manager.cluster.network_spec import (
     driver_of,
     is_local,
 )
-from manager.cluster.new_restrictions import check_network_restrictions
+from manager.cluster.new_settings import check_new_network
 from manager.cluster.removed_networks import (
     check_released,
     explain_down_nodes,
@@ -52,7 +52,7 @@ def create_network(tx: Transaction, spec: NetworkSpec, *, network_id: str) -> Ne
     """Check a spec, allocate VNIs and subnets, and store the network."""
     spec = canonical(spec)
     check_network_spec(spec)
-    check_network_restrictions(spec)
+    check_new_network(spec)
     spec = with_default_encryption(tx, spec)
     use_features(tx, spec)
     if tx.networks.find(spec.annotations.name):

@@ -22,10 +22,9 @@ from swarm.model import (
     Task,
     TaskState,
 )
-from swarm.settings import bridging, ineffective_restrictions, policy
+from swarm.settings import bridging, ineffective_labels, policy
 from swarm.settings.labels import Place, check_values
 from swarm.settings.policy import Mode
-from swarm.specs import container_of
 
 
 def requirements(spec: ServiceSpec | NetworkSpec) -> Iterator[tuple[Feature, str]]:
@@ -57,12 +56,6 @@ def _has_names(text: str) -> bool:
 def check_service_policy(spec: ServiceSpec, networks: Iterable[Network]) -> None:
     """Validate a service's policy labels against the networks that it uses."""
     policy.check_labels(spec.annotations.labels)
-    for key, value in container_of(spec.task).labels.items():
-        if policy.is_policy_label(key, value):
-            raise InvalidArgumentError(
-                f"{key!r:.80} must be a label of the service, not of its containers: in a stack"
-                " file, move it to deploy.labels"
-            )
     if policy.OUTBOUND in spec.annotations.labels:
         attached = list(networks)
         has_local_network = any(is_local(network.spec) for network in attached)
@@ -184,7 +177,7 @@ def set_policy(tx: Transaction, network_id: str, mode: str, targets: Mapping[str
             " the rules of containers that no longer exist"
         )
     if any(targets.values()):
-        ineffective_restrictions.check_mode(spec)
+        ineffective_labels.check_mode(spec)
     if mode == Mode.ENFORCE:
         _check_nodes_in_use(tx, network)
     return tx.update(replace(network, spec=spec))

@@ -14,7 +14,7 @@ from swarm import specs
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import EndpointResolutionMode, PortConfig, PublishMode, ServiceSpec, Task
-from swarm.settings import addressing, label_intent
+from swarm.settings import addressing
 from swarm.settings.addressing import ADDRESS, DISCOVERY, PUBLISH, SRV, VIP, Addressing
 from swarm.util.ip import IPNetwork
 
@@ -30,7 +30,7 @@ _FEATURES: Final = {
 def addressing_of(spec: ServiceSpec) -> Addressing:
     """Return the addressing settings of a stored service, ignoring invalid labels.
 
-    Compatibility with 0.1: its managers stored labels without validating them.
+    Stored data: before 0.2, managers did not validate them.
     """
     return addressing.parse_lenient(spec.annotations.labels)
 
@@ -40,7 +40,7 @@ def check_addressing(spec: ServiceSpec) -> None:
     has_ports = bool(spec.endpoint and spec.endpoint.ports)
     settings = addressing.parse(spec.annotations.labels, has_ports=has_ports)
     if has_ports:
-        _check_restrictions(spec, settings)
+        _check_published(spec, settings)
     for address, count in Counter(address for address, _ in settings.fixed()).items():
         if count > 1:
             raise InvalidArgumentError(f"the labels give the address {address} more than once")
@@ -62,20 +62,8 @@ def check_addressing(spec: ServiceSpec) -> None:
             )
 
 
-def _check_restrictions(spec: ServiceSpec, settings: Addressing) -> None:
-    """Refuse publish restrictions that would have no effect.
-
-    They would silently leave a port open on all addresses.
-    """
-    for key, value in spec.annotations.labels.items():
-        if _is_restriction(key, value) and not addressing.is_publish_key(key):
-            raise InvalidArgumentError(f"label {key[:80]} is unknown: did you mean {PUBLISH}?")
-    for key, value in specs.container_of(spec.task).labels.items():
-        if _is_restriction(key, value):
-            raise InvalidArgumentError(
-                f"{key[:80]} is a label of the service, not of its containers: set it with --label,"
-                " or under deploy.labels in a stack file"
-            )
+def _check_published(spec: ServiceSpec, settings: Addressing) -> None:
+    """Refuse a restriction of a port that is not published, which would leave another one open."""
     published = spec.endpoint.ports if spec.endpoint else ()
     ports = [addressing.port_key(port) for port in published]
     known: set[tuple[int, str]] = set()
@@ -88,13 +76,6 @@ def _check_restrictions(spec: ServiceSpec, settings: Addressing) -> None:
             f"label {PUBLISH}.{port}: the service does not publish port {port}; name the published"
             " port, or remove the label"
         )
-
-
-def _is_restriction(key: str, value: str) -> bool:
-    """Return whether a label is meant to restrict published ports, even if its key is misspelt."""
-    key, value = label_intent.intended_label(key, value)
-    has_address = addressing.is_address_like(value) or label_intent.contains_address(value)
-    return has_address and label_intent.resembles_key(key, PUBLISH)
 
 
 def restricted_host_ports(spec: ServiceSpec) -> list[tuple[PortConfig, tuple[IPNetwork, ...]]]:

@@ -1,8 +1,7 @@
 """Validation of service and task specs. Nothing here reads the store.
 
-A setting that SwarmKit refuses is still accepted if an earlier release ran it
-(``docs/reference/compatibility.md``). :mod:`swarmctl.warnings.spec_warnings` warns if it has no
-effect.
+These checks also apply to stored specs. Those that only concern new input are in
+:mod:`manager.cluster.new_settings`.
 
 Source: SwarmKit ``manager/controlapi/service.go``. Overswarm adds the size limits.
 """

@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Final
 
 from manager.cluster import homes, schedules
-from manager.cluster.allowlists import check_allowlists, check_replaced_list
+from manager.cluster.allowlists import check_allowlists
 from manager.cluster.compat_labels import check_changes
 from manager.cluster.edits import continues_deployment, edited
 from manager.cluster.endpoints import allocate_endpoint
@@ -251,7 +251,6 @@ def _check_change(current: ServiceSpec, spec: ServiceSpec) -> None:
         raise UnimplementedError("service mode change is not allowed")
     if spec.networks != current.networks and spec.task.networks == current.task.networks:
         raise UnimplementedError("networks must be migrated to TaskSpec before being changed")
-    check_replaced_list(current, spec)
 
 
 def _with_spec(service: Service, spec: ServiceSpec, *, keeps_previous: bool = False) -> Service:

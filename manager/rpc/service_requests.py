@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from manager.cluster.compat_labels import check_changes
 from manager.cluster.networks import prepare_networks
-from manager.cluster.new_restrictions import check_service_restrictions
+from manager.cluster.new_settings import check_new_rules, check_new_settings
 from manager.cluster.service_spec import MAX_SPEC, check_docker_settings, check_own_settings
 from manager.cluster.services import create_service, roll_back_service, update_service
 from manager.cluster.writers import check_writers
@@ -26,10 +26,11 @@ def read_service_spec(message: specs_pb2.ServiceSpec) -> ServiceSpec:
 
 def apply_create(tx: Transaction, spec: ServiceSpec, service_id: str) -> None:
     """Check the remaining settings of a spec, and create its service."""
+    check_new_settings(spec)
     check_own_settings(spec)
     prepare_networks(tx, spec)
     create_service(tx, spec, service_id=service_id)
-    check_service_restrictions(tx, spec)
+    check_new_rules(tx, spec)
     check_writers(tx, service_id)
 
 
@@ -37,10 +38,11 @@ def apply_update(
     tx: Transaction, service: Service, spec: ServiceSpec, *, keeps_previous: bool = False
 ) -> None:
     """Check the remaining settings of a spec that have changed, and update its service."""
+    check_new_settings(spec, service)
     check_changes(check_own_settings, spec, service.spec)
     prepare_networks(tx, spec)
     update_service(tx, service, spec, keeps_previous=keeps_previous)
-    check_service_restrictions(tx, spec, service.spec)
+    check_new_rules(tx, spec, service.spec)
     check_writers(tx, service.id, service)
 
 

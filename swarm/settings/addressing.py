@@ -3,8 +3,8 @@
 Lists are separated by commas. No label names a network: subnets never overlap, so an address
 identifies its network.
 
-Compatibility with 0.1 and earlier: any label was allowed. A label with an unknown key or the wrong
-kind of value, such as ``overswarm.vip=gold``, is therefore ignored.
+Stored data: before 0.14, a label could have an unknown key or the wrong kind of value, such as
+``overswarm.vip=gold``. It is ignored.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ FAMILIES: Final = (PUBLISH, VIP, ADDRESS, DISCOVERY, SRV)
 FALLBACK: Final = "overswarm.discovery.fallback"
 """Boolean label: a name that no healthy task has leads to the starting ones.
 
-It is not a value of :data:`DISCOVERY`, whose changes replace tasks, also for older releases.
+It is not a value of :data:`DISCOVERY`, whose changes replace tasks.
 """
 
 MAX_PREFIXES: Final = 16

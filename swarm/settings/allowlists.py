@@ -2,9 +2,8 @@
 
 ``PORT`` may be a range, such as ``10000-20000``.
 
-Compatibility with 0.3 and earlier: users could give these labels any value. A value that does not
-resemble an allowlist, such as ``acme``, is therefore ignored. :func:`is_setting` selects the labels
-that nodes enforce, and the broader :func:`is_intended` selects those that managers validate.
+Stored data: before 0.14, these labels could have a value that does not resemble an allowlist, such
+as ``acme``. It is ignored: :func:`is_setting` selects the labels that nodes enforce.
 """
 
 from __future__ import annotations
@@ -38,9 +37,6 @@ Allowlist: TypeAlias = tuple[IPNetwork, ...] | None
 _KEY: Final = re.compile(rf"{re.escape(CLIENTS)}(?:\.[1-9][0-9]{{0,4}}(?:/(?:tcp|udp|sctp))?)?")
 _NUMBER: Final = "([1-9][0-9]{0,4})"
 _RANGE_KEY: Final = re.compile(rf"{re.escape(CLIENTS)}\.{_NUMBER}-{_NUMBER}(?:/(tcp|udp|sctp))?")
-_VARIABLE: Final = re.compile(r"\$\D")
-_UNRELATED_KEY: Final = re.compile(r"overswarm\.client\.\D+$")
-"""Matches keys that describe a client and name no port, such as ``overswarm.client.cache``."""
 
 
 class _Range(NamedTuple):
@@ -77,24 +73,6 @@ def is_setting(key: str, value: str) -> bool:
     if key != CLIENTS and not key.startswith(f"{CLIENTS}."):
         return False
     return any(entry.lower() in {ANY, NONE} or is_address_like(entry) for entry in _entries(value))
-
-
-def is_intended(key: str, value: str) -> bool:
-    """Return whether a label is meant as an allowlist, even if a mistake makes it ineffective."""
-    if is_setting(key, value):
-        return True
-    key, value = label_intent.intended_label(key, value)
-    if not label_intent.resembles_key(key, CLIENTS):
-        return False
-    if label_intent.contains_address(value):
-        return True
-    if value.lower() == NONE:
-        return not _UNRELATED_KEY.match(key)
-    # The remaining signs are too weak for other keys, as in "overswarm.client=example.com".
-    if not _KEY.fullmatch(key):
-        return False
-    # An empty value is what an unset variable in a stack file becomes.
-    return not value or bool(_VARIABLE.match(value)) or label_intent.contains_host_name(value)
 
 
 def parse_label(key: str, value: str) -> Allowlist:
@@ -218,8 +196,7 @@ def errors(
     is_exposed = bool(ports) or "host" in local_networks
     for key, value in sorted(labels.items()):
         names_a_port = key in known and key != CLIENTS
-        is_allowlist = is_intended(key, value) if is_exposed else is_setting(key, value)
-        if not (names_a_port or is_allowlist):
+        if not (names_a_port or is_setting(key, value)):
             continue
         try:
             parse_label(key, value)

@@ -15,7 +15,7 @@ NAMES: Final = "overswarm.interface-names"
 
 
 def is_setting(_key: str, value: str) -> bool:
-    """Return whether a value of :data:`NAMES` is valid. Earlier releases accepted any value."""
+    """Return whether a value of :data:`NAMES` is valid."""
     return value.strip().lower() in {"docker", "default"}
 
 

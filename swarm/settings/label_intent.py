@@ -1,4 +1,4 @@
-"""Recognises what a mistyped security label was meant to do, so that it can be refused.
+"""Recognises what a mistyped label was meant to do, so that it can be refused.
 
 These functions never decide what a label means. Nodes of different releases parse the same labels
 and must agree on them, and a stored label must not change its meaning in an upgrade.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from difflib import get_close_matches
 from typing import Final
 
 _WRAPPING: Final = " \t\r\n\\\"'`[](){}<>,;\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb"
@@ -27,7 +26,6 @@ _ADDRESS: Final = re.compile(
 )
 _TIME_OF_DAY: Final = re.compile(r"(?<![\w:])\d{1,2}:\d\d:\d\d(?![\da-f:])", re.IGNORECASE)
 _HOST_NAME: Final = re.compile(r"[\w*]\.[^\W\d_]{2}|\blocalhost\b", re.IGNORECASE)
-_MIN_SIMILARITY: Final = 0.8
 
 
 def unwrap(text: str) -> str:
@@ -51,22 +49,10 @@ def intended_label(key: str, value: str) -> tuple[str, str]:
     return key.lower(), unwrap(value)
 
 
-def resembles_key(key: str, setting: str) -> bool:
-    """Return whether a lower-case label key is similar to ``setting``, ignoring any suffix."""
-    match = re.match(r"overswarm[-._]([-_a-z]{1,40})", key)
-    name = setting.removeprefix("overswarm.")
-    return match is not None and bool(get_close_matches(match[1], [name], cutoff=_MIN_SIMILARITY))
-
-
 def contains_address(text: str) -> bool:
     """Return whether a string contains something like an IP address or prefix, valid or not."""
     without_times = _TIME_OF_DAY.sub(" ", text)
     return bool(_ADDRESS.search(without_times))
-
-
-def contains_host_name(text: str) -> bool:
-    """Return whether a string contains a dotted host name or ``localhost``."""
-    return bool(_HOST_NAME.search(text))
 
 
 def explain_invalid_prefix(text: str) -> str:

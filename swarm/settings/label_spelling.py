@@ -8,7 +8,7 @@ from collections.abc import Collection
 from typing import Final
 
 from swarm.settings.allowlists import CLIENTS
-from swarm.settings.label_intent import contains_address
+from swarm.settings.label_intent import contains_address, unwrap
 from swarm.settings.labels import SETTINGS, Label, Place
 from swarm.settings.policy import ALLOW, MODE, OUTBOUND, RULE_LIKE
 
@@ -27,10 +27,11 @@ _TYPO: Final = 0.85  # "dockerswarm" is less similar to "overswarm"
 
 def meant_setting(key: str, value: str) -> Label | None:
     """Return the setting that a label names or resembles, or None."""
+    key = unwrap(key)
     if "swa" not in key.lower() and "over" not in key.lower():  # fast path for most labels
         return None
     words, inline = _split(key)
-    is_rule = bool(RULE_LIKE.search((value or inline).strip()))
+    is_rule = bool(RULE_LIKE.search(unwrap(value or inline)))
     for position, word in enumerate(words[:-1][:_MAX_PREFIX]):
         rest = words[position + 1 :]
         is_short = word == "swarm" and position == 0  # other tools use this prefix too
@@ -46,7 +47,13 @@ def meant_setting(key: str, value: str) -> Label | None:
     return None
 
 
-def is_in_our_namespace(key: str, value: str) -> bool:
+def has_our_prefix(key: str) -> bool:
+    """Return whether a key's first word is ``overswarm``, or a misspelling of it."""
+    words, _ = _split(key)
+    return bool(words and _closest(words[0], [_FAMILY], _TYPO))
+
+
+def names_overswarm(key: str, value: str) -> bool:
     """Return whether a label that resembles a setting cannot be meant for another tool."""
     words, _ = _split(key)
     if any(_closest(word, [_FAMILY], _TYPO) for word in words[:_MAX_PREFIX]):
@@ -70,7 +77,7 @@ def correction(key: str, value: str, meant: Label, place: Place | None) -> str:
 
 def _split(key: str) -> tuple[list[str], str]:
     """Return the words of a key, and a value that follows them after a colon."""
-    name, _, inline = key[:_MAX_KEY].partition(":")
+    name, _, inline = unwrap(key[:_MAX_KEY]).partition(":")
     return re.findall("[a-z0-9]+", re.sub("over[-_. ]swarm", _FAMILY, name.lower())), inline
 
 

@@ -1,6 +1,6 @@
 """The table of all ``overswarm.*`` labels and options.
 
-Managers validate values with it, clients warn about misplaced and misspelt keys with it, and
+Managers validate keys and values with it, and
 ``python -m tests.support.label_manual`` writes ``docs/reference/labels.md`` from it. To add a
 label, add a row. Checks against the rest of a spec belong to ``manager.cluster.service_spec``.
 """
@@ -82,8 +82,8 @@ class Label:
         suffix: the variable part of a family's keys, such as ``.SLOT``, in brackets if optional.
         values: the valid values, in Markdown.
         meaning: the setting's effect, in Markdown.
-        is_setting: returns whether a key and value count as this setting. Others get a warning,
-            because users could choose them freely before the key had a meaning.
+        is_setting: returns whether a key and value count as this setting. Others are refused in
+            new input. Stored data: before 0.14, they were accepted, and they stay without effect.
         modes: the service modes in which the setting can be turned on, or empty for all modes.
         needs: the key of another label that this one depends on.
         for_scheduler: whether only the built-in scheduler honours the setting.

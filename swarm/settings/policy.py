@@ -326,13 +326,11 @@ def parse_target(target: str) -> str | IPNetwork:
 
 def check_network_labels(labels: Mapping[str, str]) -> None:
     """Check the policy labels of a network; raise InvalidArgumentError for an invalid one."""
-    targets = targets_of(labels)
-    _check_keys(labels, {MODE, *(f"{ALLOW}.{target}" for target in targets)}, "a network")
     if labels.get(MODE, Mode.OPEN) not in tuple(Mode):
         raise InvalidArgumentError(
             f"label {MODE} must be open, audit or enforce, not {labels[MODE]!r:.60}"
         )
-    for target, text in targets.items():
+    for target, text in targets_of(labels).items():
         parse_target(target)
         parse_allow(text, f"{ALLOW}.{target}")
 
@@ -340,10 +338,7 @@ def check_network_labels(labels: Mapping[str, str]) -> None:
 def check_labels(labels: Mapping[str, str], *, standalone: bool = False) -> None:
     """Raise InvalidArgumentError if a service's or container's policy labels are invalid."""
     if standalone:
-        # Containers are checked at every start, so a stricter check would stop existing ones.
-        _check_keys(labels, {ALLOW, OUTBOUND}, "a container", _resembles_policy_label)
-    else:
-        _check_keys(labels, {ALLOW, OUTBOUND}, "a service")
+        _check_container_keys(labels)
     if OUTBOUND in labels:
         parse_outbound(labels[OUTBOUND])
     rules = parse_allow(labels.get(ALLOW, "none"))
@@ -377,16 +372,12 @@ def _resembles_policy_label(key: str, value: str) -> bool:
     )
 
 
-def _check_keys(
-    labels: Mapping[str, str],
-    valid: set[str],
-    owner: str,
-    is_meant: Callable[[str, str], bool] = is_policy_label,
-) -> None:
+def _check_container_keys(labels: Mapping[str, str]) -> None:
+    # Containers are checked at every start, so a stricter check would stop existing ones.
     for key, value in labels.items():
-        if key not in valid and is_meant(key, value):
+        if key not in {ALLOW, OUTBOUND} and _resembles_policy_label(key, value):
             raise InvalidArgumentError(
-                f"{owner} has no label {key!r:.80}: services and containers have {ALLOW} and"
+                f"a container has no label {key!r:.80}: services and containers have {ALLOW} and"
                 f" {OUTBOUND}, networks {MODE} and {ALLOW}.NAME"
             )
 

@@ -119,16 +119,16 @@ def _is_leftover(service: Service) -> bool:
 
 def _create(client: Client, name: str) -> Service:
     labels = {LABEL: "", SCHEDULER_LABEL: NAME, "overswarm.grace": "0"}
-    annotations = Annotations(name=name, labels=labels)
+    network_spec = NetworkSpec(annotations=Annotations(name=name, labels={LABEL: ""}))
     network = client.control.CreateNetwork(
-        control_pb2.CreateNetworkRequest(spec=codec.encode(NetworkSpec(annotations=annotations)))
+        control_pb2.CreateNetworkRequest(spec=codec.encode(network_spec))
     ).network
     program = scheduler_pb2.Process(argv=["python3", "-c", Path(echo.__file__).read_text()])
     payload = any_pb2.Any()
     payload.Pack(program)
     port = PortConfig(protocol=PortProtocol.TCP, target_port=echo.PORT)
     spec = ServiceSpec(
-        annotations=annotations,
+        annotations=Annotations(name=name, labels=labels),
         task=TaskSpec(
             generic=GenericRuntimeSpec(
                 kind=PROCESS_KIND, payload=payload.SerializeToString(deterministic=True)

@@ -1,4 +1,7 @@
-"""Finds ``overswarm.*`` labels that have no effect, and explains why."""
+"""Finds labels that have no effect, and explains why.
+
+Managers refuse most of them in new input, so these are stored ones, or those of a file to check.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import InvalidArgumentError
 from swarm.settings import addressing, allowlists
-from swarm.settings.ineffective_restrictions import label_errors
+from swarm.settings.ineffective_labels import label_errors
 from swarm.settings.label_spelling import correction, meant_setting
 from swarm.settings.labels import PREFIX, Label, Place, find
 
@@ -17,8 +20,8 @@ from swarm.settings.labels import PREFIX, Label, Place, find
 class IgnoredLabel(NamedTuple):
     """A label that has no effect, and the warning about it.
 
-    ``is_mistake`` is true for a misplaced or misspelt setting. It is false for a setting that does
-    not currently apply, and for a label that the user invented.
+    ``is_mistake`` is false for a setting that does not currently apply, and for a copy of a
+    service's label on its containers.
     """
 
     key: str
@@ -45,14 +48,9 @@ def ignored_service_labels(spec: specs_pb2.ServiceSpec) -> Iterator[IgnoredLabel
             yield ignored
 
 
-def ignored_container_labels(labels: Mapping[str, str]) -> Iterator[IgnoredLabel]:
-    """Yield the ignored labels of a standalone container, apart from those that are refused."""
-    refused = dict(label_errors(labels, Place.CONTAINER))
-    return (label for label in unknown_labels(labels, Place.CONTAINER) if label.key not in refused)
-
-
 def ignored_network_labels(spec: specs_pb2.NetworkSpec) -> Iterator[IgnoredLabel]:
     """Yield the ignored labels and driver options."""
+    # Compatibility with 0.13: its 'swarm connectivity' gives the network its service's labels.
     if "overswarm.connectivity" not in spec.annotations.labels:
         yield from unknown_labels(spec.annotations.labels, Place.NETWORK)
     options = {key.lower(): value for key, value in spec.driver_config.options.items()}
@@ -73,13 +71,7 @@ def unknown_labels(
         if meant or key.lower().startswith(PREFIX):
             shown = repr(key[:80]) if " " in key else key[:80]
             reason = correction(key, value, meant, place) if meant else "there is no such setting"
-            is_mistake = meant is not None and meant.is_setting(_respelt(key, meant), value)
-            is_mistake = is_mistake or allowlists.is_intended(key, value)
-            yield IgnoredLabel(key, f"{kind} {shown} has no effect: {reason}", is_mistake)
-
-
-def _respelt(key: str, meant: Label) -> str:
-    return ".".join((meant.key, *key.split(".")[2:])) if meant.suffix else meant.key
+            yield IgnoredLabel(key, f"{kind} {shown} has no effect: {reason}", is_mistake=True)
 
 
 def _why_idle(label: Label, key: str, spec: specs_pb2.ServiceSpec) -> str:

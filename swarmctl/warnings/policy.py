@@ -187,8 +187,7 @@ class Specs:
         subject = _Subject(SERVICE, name)
         labels = dict(spec.annotations.labels)
         for unknown in unknown_labels(spec.annotations.labels, Place.SERVICE):
-            if unknown.is_mistake:
-                del labels[unknown.key]  # It is reported below, with a correction.
+            del labels[unknown.key]  # It is reported below, with a correction.
         errors = _errors(policy.check_labels, labels, Place.SERVICE)
         yield from subject.invalid(dict.fromkeys((*errors, *self._allowlist_errors(spec))))
         if mode := spec.WhichOneof("mode"):

@@ -1,26 +1,23 @@
 """Warnings about the parts of a spec that managers accept, but that have no effect.
 
-Managers refuse only what cannot run, and restrictions that would protect nothing; see
-``docs/reference/compatibility.md``.
+These are the settings that Docker accepts too, and stored labels. Managers refuse the rest: see
+:mod:`manager.cluster.new_settings`.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
 import structlog
 
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import PROCESS_KIND
 from swarm.docker.defaults import with_defaults
 from swarm.docker.file_targets import file_path, mount_paths
 from swarm.docker.jobs import job_size
 from swarm.docker.network_options import SERIAL_OPTION, is_overlay_option
 from swarmctl.warnings.label_warnings import (
-    ignored_container_labels,
     ignored_network_labels,
     ignored_service_labels,
 )
@@ -35,7 +32,7 @@ _IPV6_OPTION: Final = "com.docker.network.enable_ipv6"
 
 def service_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
     labels = (label.warning for label in ignored_service_labels(spec))
-    messages = chain(labels, _negative_values(spec.task), _hidden_files(spec.task))
+    messages = chain(labels, _hidden_files(spec.task))
     return _logged(spec.annotations.name, messages)
 
 
@@ -54,23 +51,8 @@ def mode_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
     return warnings
 
 
-def swap_warnings(spec: specs_pb2.ServiceSpec) -> list[str]:
-    resources = spec.task.resources
-    has_swap = resources.HasField("swap_bytes")
-    is_process = spec.task.generic.kind == PROCESS_KIND
-    if is_process and (has_swap or resources.HasField("memory_swappiness")):
-        return ["--memory-swap and --memory-swappiness have no effect without an image"]
-    if has_swap and not resources.limits.memory_bytes:
-        return ["--memory-swap has no effect without --limit-memory"]
-    return []
-
-
 def network_warnings(spec: specs_pb2.NetworkSpec) -> list[str]:
     return _logged(spec.annotations.name, _network_settings(spec))
-
-
-def container_warnings(name: str, labels: Mapping[str, str]) -> list[str]:
-    return _logged(name, (label.warning for label in ignored_container_labels(labels)))
 
 
 def _logged(name: str, messages: Iterable[str]) -> list[str]:
@@ -81,28 +63,14 @@ def _logged(name: str, messages: Iterable[str]) -> list[str]:
     return warnings
 
 
-def _negative_values(task: specs_pb2.TaskSpec) -> Iterator[str]:
-    reserved = task.resources.reservations
-    counts = (resource.discrete_resource_spec.value for resource in reserved.generic)
-    for name, value in (
-        ("restart delay", task.restart.delay.ToNanoseconds()),
-        ("restart window", task.restart.window.ToNanoseconds()),
-        ("reservation", min(reserved.nano_cpus, reserved.memory_bytes, *counts)),
-    ):
-        if value < 0:
-            yield f"a negative {name} counts as 0"
-
-
 def _hidden_files(task: specs_pb2.TaskSpec) -> Iterator[str]:
     container = task.container
     mounted = mount_paths(container)
     for kind, references in (("secret", container.secrets), ("config", container.configs)):
-        for target, count in Counter(reference.file.name for reference in references).items():
+        for target in dict.fromkeys(reference.file.name for reference in references):
             path = file_path(kind, target)
             if target and path in mounted:
                 yield f"a {kind} and a mount have the target {path[:80]!r}: only the mount is used"
-            elif target and count > 1:
-                yield f"{count} {kind}s have the target {target[:80]!r}: only the last one is used"
 
 
 def _network_settings(spec: specs_pb2.NetworkSpec) -> Iterator[str]:

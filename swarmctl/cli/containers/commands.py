@@ -109,11 +109,6 @@ def run(client: Client, argv: tuple[str, ...], **flags: Any) -> int:
             print_warning(hint)
         else:
             warn_about_image(argv[0], "docker run", argv)
-    if flags["label"]:
-        from swarmctl.warnings.label_warnings import ignored_container_labels  # slow to import
-
-        for ignored in ignored_container_labels(dict(flags["label"])):
-            print_warning(ignored.warning)
     request = local_pb2.CreateContainerRequest(
         name=flags["name"],
         argv=argv,

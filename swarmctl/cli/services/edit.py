@@ -184,7 +184,7 @@ def update(
     if rollback:
         for option_name, value in flags.items():
             if is_given(value):
-                print_warning(f"{option_name} has no effect with --rollback")
+                raise click.UsageError(f"{option_name} cannot be combined with --rollback")
         send_update(api, api.get(path("services", name)), rollback="previous")
     else:
         _update(api, name, flags)

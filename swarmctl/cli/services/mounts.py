@@ -11,7 +11,6 @@ from typing import Any, Final
 import click
 
 from swarmctl.cli.parsing.options import BOOLEANS, SIZE, csv_fields, put
-from swarmctl.cli.printing.output import print_warning
 
 _PROPAGATIONS: Final = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
 
@@ -77,7 +76,7 @@ def mount(text: str) -> dict[str, Any]:
         raise _invalid(text, "a tmpfs mount takes no source")
     for other in ("bind", "volume", "tmpfs"):
         if other != kind and result.pop(f"{other.title()}Options", None):
-            print_warning(f"--mount {text}: {other}-* options have no effect on a {kind} mount")
+            raise _invalid(text, f"a {kind} mount takes no {other}-* options")
     return result
 
 

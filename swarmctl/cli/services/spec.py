@@ -14,7 +14,6 @@ import click
 from swarm.contract import PROCESS_KIND
 from swarmctl.cli.parsing.inputs import env_file
 from swarmctl.cli.parsing.options import put
-from swarmctl.cli.printing.output import print_warning
 from swarmctl.cli.services.addressing import apply_addressing, edit_ports
 from swarmctl.cli.services.allowlist_flags import edit_clients
 from swarmctl.cli.services.commands import set_replicas
@@ -110,9 +109,6 @@ class _Editor:
             name = setting.names.split()[-1]
             value = self._flags[name]
             if value is None or (name.startswith("--health-") and self._flags["--no-healthcheck"]):
-                continue
-            if not value and self._needs_image(setting.path):
-                print_warning(f"{name} has no effect on a service without an image")
                 continue
             if setting.path.startswith(("UpdateConfig", "RollbackConfig")):
                 self._spec.setdefault(setting.path.partition(".")[0], {"Parallelism": 1})

@@ -17,7 +17,7 @@ from swarm.contract import KEPT_MAC_OPTION, TASK_LABEL
 from swarm.docker.containers import ContainerJson, EndpointJson, endpoints_of
 from swarm.docker.convert import Json, fields
 from swarm.model import NetworkSpec
-from swarm.settings.ineffective_restrictions import check_labels, check_mode
+from swarm.settings.ineffective_labels import check_labels, check_mode
 from swarm.settings.labels import Place
 from swarm.settings.policy import ALLOW
 from swarmctl.engineapi.errors import RefusedError
@@ -35,7 +35,6 @@ from swarmctl.engineapi.request import Call
 from swarmctl.engineapi.specs.writers import check_created, one_off_advice
 from swarmctl.engineapi.transport.responses import Response
 from swarmctl.engineapi.versions import translate_container
-from swarmctl.warnings.spec_warnings import container_warnings
 
 SEVERAL_NETWORKS: Final = (1, 44)
 """First API version that can create a container with several networks."""
@@ -76,7 +75,6 @@ async def create(call: Call) -> Response:
         if fields(endpoint).get("macaddress"):
             reason = (await call.gap()).explain(f"the MAC address on {name}", SEVERAL_NETWORKS)
             warnings.append(f"{reason}; it has no effect")
-    warnings += container_warnings(call.query.get("name") or created["Id"], _labels(body))
     if warnings:
         created["Warnings"] = [*(created.get("Warnings") or ()), *warnings]
         answer.body = json.dumps(created).encode() + b"\n"

@@ -244,6 +244,8 @@ async def create(call: Call) -> Response:
     info = await call.daemon.info()
     if info.node_id and not info.manager:
         raise RefusedError(403, MULTI_HOST_ON_WORKER)
+    if values.get("enableipv4") is False:
+        raise RefusedError(400, "IPv4 cannot be disabled in a swarm's network: omit --ipv4=false")
     request = control_pb2.CreateNetworkRequest(spec=network_spec(values))
     name = request.spec.annotations.name
     warnings = await _check_swarm_name(call, name)
@@ -257,8 +259,6 @@ async def create(call: Call) -> Response:
     warnings += network_warnings(request.spec)
     warnings += await overlap_warnings(call, created.network)
     warnings += await encryption_warnings(call, created.network)
-    if values.get("enableipv4") is False:
-        warnings.append("--ipv4=false has no effect: a swarm's networks always have IPv4")
     if request.spec.attachable:
         warnings += await wait_for_nodes(call, created.network.id)
     return answer({"Id": created.network.id, "Warning": "; ".join(warnings)}, status=201)

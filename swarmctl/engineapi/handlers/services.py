@@ -36,7 +36,7 @@ from swarmctl.engineapi.transport.responses import Response, answer, answer_list
 from swarmctl.engineapi.upstream.catalog import MAX_VALUES
 from swarmctl.warnings.access_warnings import access_warnings
 from swarmctl.warnings.dropped_labels import resume_warnings, unstick_warnings
-from swarmctl.warnings.spec_warnings import mode_warnings, swap_warnings
+from swarmctl.warnings.spec_warnings import mode_warnings
 
 _Status: TypeAlias = control_pb2.ListServiceStatusesResponse.ServiceStatus
 
@@ -112,7 +112,7 @@ async def create(call: Call) -> Response:
         )
     await resolve_targets(call, spec.task.networks)
     warnings += keep_restrictions(call, spec)
-    warnings += mode_warnings(spec) + swap_warnings(spec) + await rule_warnings(call, spec)
+    warnings += mode_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec)
     warnings += await traefik_warnings(call, spec)
     _set_registry_auth(call, spec)
@@ -145,7 +145,7 @@ async def update(call: Call) -> Response:
     if "labels" not in fields(body) and call.query.get("rollback") != "previous":
         warnings += await keep_protection(call, spec, service.spec)
     warnings += keep_restrictions(call, spec, service.spec)
-    warnings += mode_warnings(spec) + swap_warnings(spec) + await rule_warnings(call, spec)
+    warnings += mode_warnings(spec) + await rule_warnings(call, spec)
     warnings += await protect_data(call, spec, service.spec)
     warnings += await traefik_warnings(call, spec, service.spec)
     if is_deployment(call, spec):

@@ -250,8 +250,3 @@ main()
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=20)
     assert done.returncode == 125
     assert "cannot connect to the Swarm daemon" in done.stderr
-
-
-def test_run_warns_about_a_label_that_only_services_obey(no_daemon, capsys):
-    invoke(["--host", no_daemon, "process", "run", "--label", "overswarm.vip=10.0.0.1", "true"])
-    assert "Warning: label overswarm.vip has no effect" in capsys.readouterr().err

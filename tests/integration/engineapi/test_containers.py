@@ -138,12 +138,13 @@ async def test_the_swarm_of_the_engine_is_not_hidden(
     assert engine.asked == [("POST /swarm/leave", None)] * is_forwarded
 
 
-async def test_a_label_that_only_services_obey_gets_a_warning(client) -> None:
+async def test_a_label_that_only_services_obey_is_refused(engine, client) -> None:
     labels = {"overswarm.vip": "10.0.0.1", "overswarm.allow": "80 from web", "role": "db"}
     answer = await client.post("/v1.41/containers/create", json={"Image": "x", "Labels": labels})
-    (warning,) = (await answer.json())["Warnings"]
-    assert warning.startswith("label overswarm.vip has no effect")
-    assert "is a label of a service: use 'docker service create'" in warning
+    message = (await answer.json())["message"]
+    assert (answer.status, engine.asked) == (400, [])
+    assert message.startswith("label 'overswarm.vip' would have no effect")
+    assert "is a label of a service: use 'docker service create'" in message
 
 
 async def test_an_allowlist_on_a_container_is_refused(engine: OldEngine, client) -> None:

@@ -22,7 +22,6 @@ from swarm.contract import DOCKER_SOCKET, MANAGER_SOCKET, SCHEDULER_LABEL, SWARM
 from swarm.errors import NotFoundError, SwarmError
 from swarm.reports.rollout import WaitCause
 from swarm.scheduler import TaskPlacement, connect_local
-from swarm.specs import resources_of, restart_policy_of
 from swarmctl.cli.admin import node_drain
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.main import invoke
@@ -177,6 +176,8 @@ async def test_tasks_are_listed_with_their_history(swarm: Any, cli: Cli) -> None
         (("create", "--constraint", "nonsense", "--", "true"), 125, "key==value"),
         (("create", "-e", "=1", "--", "true"), 125, "KEY=VALUE"),
         (("create", "-l", "overswarm.weight=99", "--", "true"), 1, "a number from 1 to 16"),
+        (("create", "-l", "overswarm.address=berlin", "--", "true"), 1, "would have no effect"),
+        (("update", "--rollback", "--replicas", "5", "web"), 1, "cannot be combined"),
         (("inspect", "nothing"), 1, "service nothing not found"),
         (("rm", "nothing"), 1, "service nothing not found"),
         (("scale", "nothing"), 1, "SERVICE=REPLICAS"),
@@ -204,34 +205,22 @@ ACCEPTED = (
     (f"{IDLE} --constraint node.labels.example.org/a==b@c true", ""),
     (f"{IDLE} --reserve-memory 1m --reserve-cpu 0.0001 --limit-cpu 0.0001 true", ""),
     (f"{IDLE} --image a --hostname db_ --no-healthcheck --health-retries 0", "its registry"),
-    (f"{IDLE} -l overswarm.address=berlin -p 80 true", "overswarm.address has no effect"),
-    (f"{IDLE} -l overswarm.vip=gold true", "'gold' is not an IP address"),
-    (f"{IDLE} -l overswarm.discovery=consul true", "'early' or 'healthy'"),
-    (f"{IDLE} -l overswarm.srv.name=web true", "not a port number"),
-    (f"{IDLE} -l overswarm.publisher=acme -p 80 true", "overswarm.publisher has no effect"),
     (f"{IDLE} -l overswarm.publish=10.0.0.1 true", "publishes no port"),
-    (f"{IDLE} -l overswarm.schedule.timezone=UTC true", "has no label overswarm.schedule"),
-    (f"{IDLE} -l overswarm.plan=gold true", "no such setting"),
-    (f"{IDLE} {UNPINNED} --container-label overswarm.vip=10.0.0.9", "the container label"),
-    (f"{IDLE} --mount type=tmpfs,target=/a,volume-nocopy true", "volume-* options have no effect"),
-    (f"{IDLE} --stop-signal '' true", "without an image"),
     (f"service create --name web {UNPINNED} --replicas 0", ""),
     ("service update web", ""),
     ("service update --label-add overswarm.weight=2 web", ""),
     ("service update --image '' --env-add A=1 web", ""),
-    ("service update --rollback --replicas 5 web", "--replicas has no effect with --rollback"),
+    ("service update --rollback web", ""),
     ("network create --opt com.docker.network.enable_ipv6=false n1", "--ipv6 decides"),
     ("network create --opt colour=red --opt encryption=false n2", "colour has no effect"),
     ("network create --opt encrypted=true --opt Encrypted=false n3", "encrypted decides"),
     ("network create --ipam-opt colour=red n4", "IPAM option colour"),
-    ("network create --label overswarm.multicast=swarm n5", "set it with --opt"),
-    ("network create --label overswarm.plan=gold n6", "no such setting"),
 )
-"""Commands that an earlier release or Docker runs, each with a part of its warning."""
+"""Unusual commands that are accepted, each with a part of its warning."""
 
 
 @pytest.mark.long
-async def test_commands_that_once_ran_are_accepted(
+async def test_unusual_commands_are_accepted(
     swarm: Any, api: None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv(SWARM_HOST, f"unix://{swarm.run_dir / MANAGER_SOCKET}")
@@ -299,26 +288,13 @@ async def test_an_update_without_labels_keeps_the_protective_ones(swarm: Any, cl
 
 
 @pytest.mark.long
-async def test_requests_that_once_ran_are_accepted(swarm: Any, api: None) -> None:
+async def test_a_network_is_refused_only_where_docker_refuses_it(swarm: Any, api: None) -> None:
     post = partial(asyncio.to_thread, Api(f"unix://{swarm.run_dir / MANAGER_SOCKET}").call, "POST")
-    secret = await post("/secrets/create", {"Name": "key", "Data": "eA=="})
-    reference = {"SecretID": secret["ID"], "File": {"Name": "key"}}
-    task = {
-        "ContainerSpec": {"Image": "a", "Secrets": [reference, reference]},
-        "RestartPolicy": {"Delay": -1},
-        "Resources": {"Reservations": {"MemoryBytes": -1}},
-    }
-    made = await post("/services/create", {"TaskTemplate": task, "Mode": {"Global": {}}})
-    assert made["Warnings"] == [
-        "a negative restart delay counts as 0",
-        "a negative reservation counts as 0",
-        "2 secrets have the target 'key': only the last one is used",
-    ]
-    stored = swarm.view.services.require(made["ID"]).spec.task
-    assert restart_policy_of(stored).delay == resources_of(stored).reservations.memory_bytes == 0
-    network = {"Driver": "overlay", "EnableIPv4": False, "ConfigFrom": {"Network": "other"}}
-    made = await post("/networks/create", {"Name": "blue", **network})
-    assert re.fullmatch("--config-from has no .*; --ipv4=false has no .*", made["Warning"])
+    network = {"Name": "blue", "Driver": "overlay"}
+    with pytest.raises(SwarmError, match="IPv4 cannot be disabled"):
+        await post("/networks/create", network | {"EnableIPv4": False})
+    made = await post("/networks/create", network | {"ConfigFrom": {"Network": "other"}})
+    assert made["Warning"].startswith("--config-from has no effect")
     assert swarm.view.networks.find("blue").spec.network is None
 
 

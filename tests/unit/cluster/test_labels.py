@@ -58,7 +58,7 @@ def test_every_setting_is_recognised_when_misplaced_or_misspelt(label):
         ({"overswarm.schedule": "nightly"}, {}, True),
         ({}, {"overswarm.schedule": "0 3 * * *"}, True),
         ({"overswarm.sticky": "true"}, {"overswarm.sticky": "true"}, False),
-        ({"overswarm.address": "berlin"}, {}, False),
+        ({"overswarm.address": "berlin"}, {}, True),
     ],
 )
 def test_policy_check_fails_for_a_setting_that_is_lost(labels, of_containers, is_problem):

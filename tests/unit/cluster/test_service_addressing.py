@@ -10,6 +10,7 @@ from support.managers.scheduling.services import Revision, make_spec
 from manager.cluster.addresses import allocate_addresses, assign_load_balancer
 from manager.cluster.endpoints import needs_ingress
 from manager.cluster.networks import allocate_network
+from manager.cluster.new_settings import check_new_settings
 from manager.cluster.placement import place_tasks
 from manager.cluster.requirements import why_refused
 from manager.cluster.service_spec import check_service_spec
@@ -23,7 +24,6 @@ from manager.cluster.tasks import is_current
 from manager.rpc.ports import PortFeeds
 from manager.store.log_format import ALLOWLISTS_FORMAT, FEATURES_FORMAT, PORT_RANGES_FORMAT
 from swarm import model
-from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.overswarm.v1 import store_pb2
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.docker.predefined import PREDEFINED
@@ -92,6 +92,8 @@ class Swarm:
 
     def put(self, labels, name="db", **settings):
         wanted = spec(labels, name, **{"ports": (PORT,) if name == "db" else (), **settings})
+        check_new_settings(wanted)
+        check_new_settings(wanted, self.view.services.get(name))
         check_service_spec(wanted)
         if name in self.view.services:
             self.transact(lambda tx: update_service(tx, tx.services.require(name), wanted))
@@ -140,7 +142,7 @@ def virtual_ips(service):
         ({"publish": ",".join(f"10.0.0.{n}" for n in range(17))}, "at most 16 prefixes"),
         ({"publish.80": "127.0.0.1"}, "does not publish port 80; name the published port"),
         ({"publish.8080/udp": "127.0.0.1"}, "does not publish port 8080/udp"),
-        ({"published": "127.0.0.1"}, "unknown label"),
+        ({"published": "127.0.0.1"}, "did you mean overswarm.publish"),
         ({"publlish.8080": "127.0.0.1"}, "did you mean overswarm.publish"),
         ({"Publish": "127.0.0.1"}, "did you mean overswarm.publish"),
         ({"address.1": "10.1.0.5/28"}, "is not an IP address"),
@@ -160,15 +162,12 @@ def test_invalid_labels_are_refused(swarm, labels, error):
 
 
 def test_labels_that_the_rest_of_the_spec_contradicts_are_refused():
-    slot, plain = {"address.1": "10.1.0.5"}, spec({})
-    container = specs_pb2.ContainerSpec(image="a", labels={"overswarm.publish": "127.0.0.1"})
-    misplaced = replace(plain, task=replace(plain.task, container=container.SerializeToString()))
+    slot = {"address.1": "10.1.0.5"}
     dnsrr = model.EndpointSpec(mode=model.EndpointResolutionMode.DNSRR)
     for wanted, error in (
         (spec(slot, base=make_spec("db", "global")), "only replicated services"),
         (spec(slot, base=make_spec("db", revision=Revision(start_first=True))), "stop-first"),
         (replace(spec({"vip": "10.1.0.5"}), endpoint=dnsrr), "has no virtual address"),
-        (misplaced, "deploy.labels"),
     ):
         with pytest.raises(InvalidArgumentError, match=error):
             check_service_spec(wanted)
@@ -393,7 +392,8 @@ def test_a_typo_in_place_of_an_allowlist_does_not_open_the_port(swarm, typo):
 
 
 def test_an_allowlist_replaces_no_task_and_excludes_older_managers(swarm):
-    swarm.put({"clients": "acme", "clients.vip": "gold"})  # the user's own labels
+    stored = spec({"clients": "acme", "clients.vip": "gold"})  # These are no allowlists.
+    swarm.transact(lambda tx: create_service(tx, stored, service_id="db"))
     swarm.place(1)
     (task,) = swarm.view.tasks
     assert swarm.view.log_format < FEATURES_FORMAT

@@ -129,7 +129,7 @@ def test_a_client_that_matches_nobody(client, text):
         (service("web", ports=[(1, 80)]), "published-port", False, "label overswarm.clients.1"),
         (service("db", "1 from label:a=b", ("lobby",)), "unmatched-client", False, "standalone"),
         (service("db", "1 to any"), "invalid", True, "rules look like"),
-        (service("db", labels={"overswarm.owner": "x"}), "ignored-label", False, "no such setting"),
+        (service("db", labels={"overswarm.owner": "x"}), "ignored-label", True, "no such setting"),
     ],
 )
 def test_rules_that_protect_less_than_they_seem_to(server, fault, is_problem, text):

@@ -124,12 +124,13 @@ def test_invalid_outbound_rules(text):
     "key", ["overswarm.allows", "overswarm.allow.web", "overswarm.policy", "Overswarm.Outbound"]
 )
 def test_misspelt_and_misplaced_keys_are_refused(key):
-    with pytest.raises(InvalidArgumentError, match="a service has no label"):
-        policy.check_labels({key: "none"})
+    with pytest.raises(InvalidArgumentError, match="a container has no label"):
+        policy.check_labels({key: "none"}, standalone=True)
 
 
 def test_other_labels_are_left_alone():
-    policy.check_labels({"overswarm.affinity": "client", "allow": "x", "overswarm.publish": ""})
+    labels = {"overswarm.affinity": "client", "allow": "x", "overswarm.publish": ""}
+    policy.check_labels(labels, standalone=True)
 
 
 def test_the_own_stack_needs_a_stack():
@@ -150,7 +151,7 @@ def test_labels_of_a_network():
     policy.check_network_labels(labels)
     assert policy.mode_of(labels) is Mode.AUDIT
     assert list(map(policy.parse_target, policy.targets_of(labels))) == [ip_network("10.8.0.0/24")]
-    for invalid in ({policy.MODE: "on"}, {policy.ALLOW: "none"}, {"overswarm.allow.a b": "none"}):
+    for invalid in ({policy.MODE: "on"}, {"overswarm.allow.a b": "none"}):
         with pytest.raises(InvalidArgumentError):
             policy.check_network_labels(invalid)
 

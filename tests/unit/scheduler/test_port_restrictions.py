@@ -57,14 +57,14 @@ def update(world, spec):
         (CLIENTS, '"45.1.2/24"', "remove the quotes"),
         (CLIENTS, '"45.1.2.x"', "remove the quotes"),
         (CLIENTS, '"64:10:20::1"', "remove the quotes"),
-        ("overswarm.client.80", "none", "is unknown"),
+        ("overswarm.client.80", "none", "did you mean overswarm.clients"),
         (CLIENTS, "10/8", "not an IP address"),
         (CLIENTS, "${OFFICE}", "not substituted"),
         (f"{CLIENTS}.99", '"10.0.0.1"', "remove the quotes"),
-        (f"{CLIENTS} ", " 10.0.0.1", "is unknown"),
-        (f"{CLIENTS}: 10.0.0.1", "", "is unknown"),
-        (f'"{CLIENTS}', '10.0.0.1"', "is unknown"),
-        ("Overswarm_client", "10.0.0.1", "is unknown"),
+        (f"{CLIENTS} ", " 10.0.0.1", "did you mean overswarm.clients"),
+        (f"{CLIENTS}: 10.0.0.1", "", "in a list of labels"),
+        (f'"{CLIENTS}', '10.0.0.1"', "did you mean overswarm.clients"),
+        ("Overswarm_client", "10.0.0.1", "did you mean overswarm.clients"),
         ("overswam.clients", "10.0.0.1", "did you mean overswarm.clients"),
         ("com.overswarm.clients.80", "none", "did you mean overswarm.clients"),
         ("overswarm.client", "office", "did you mean overswarm.clients"),
@@ -76,10 +76,10 @@ def update(world, spec):
         ("swarm.allow", "80 from web", "did you mean overswarm.allow"),
         ("overswarm.policy", "strict", "is a label of a network"),
         (PUBLISH, '"10.0.0.1"', "remove the quotes"),
-        (f"{PUBLISH}: 10.0.0.1", "", "is unknown"),
+        (f"{PUBLISH}: 10.0.0.1", "", "in a list of labels"),
         ("overswarm.outbound", '"none"', "invalid rule"),
-        ("overswarm.outbound: none", "", "has no label"),
-        ("overswarm.alow", '"none"', "has no label"),  # codespell:ignore
+        ("overswarm.outbound: none", "", "in a list of labels"),
+        ("overswarm.alow", '"none"', "did you mean"),  # codespell:ignore
     ],
 )
 def test_a_mistyped_restriction_is_refused_unless_it_is_stored(world, spec, key, value, cause):
@@ -102,7 +102,7 @@ def test_a_quoted_restriction_among_the_container_labels_is_refused(world, spec,
     container.image = "nginx"
     container.labels[key] = value
     task = replace(spec.task, container=container.SerializeToString())
-    with pytest.raises(InvalidArgumentError, match="not of its containers"):
+    with pytest.raises(InvalidArgumentError, match=r"under deploy\.labels"):
         update(world, replace(spec, task=task))
 
 
@@ -122,19 +122,25 @@ def test_a_value_without_an_address_is_refused_unless_it_is_stored(world, spec, 
 @pytest.mark.parametrize(
     ("key", "value"),
     [
-        ("overswarm.published", "2026-12-29 10:30:00"),
-        ("overswarm.published", "on 10.12.2026"),
-        ("overswarm.publisher", "buildx 0.17.1"),
-        ("overswarm.client.version", "28.3.1"),
-        ("overswarm.client.cache", "none"),
         ("dockerswarm.ingress", "true"),
         ("swarm.cronjob.skip", "none"),
         ("swarm.description", "copies from a to b"),
     ],
 )
-def test_dates_versions_and_other_tools_labels_are_not_restrictions(world, spec, key, value):
+def test_other_tools_labels_are_not_restrictions(world, spec, key, value):
     update(world, labelled(spec, {key: value}))
     assert world.store.view.services.require("web").spec.annotations.labels[key] == value
+
+
+def test_a_stored_mistake_does_not_let_an_update_open_a_port(world, spec):
+    mistyped = labelled(spec, {CLIENTS: '"10.0.0.1"'})
+    closed = replace(mistyped, endpoint=None)
+    world.call(lambda tx: tx.update(replace(tx.services.require("web"), spec=closed)))
+    with pytest.raises(InvalidArgumentError, match="remove the quotes"):
+        update(world, mistyped)
+    update(world, labelled(spec, {CLIENTS: "10.0.0.1"}))
+    with pytest.raises(InvalidArgumentError, match="remove the quotes"):
+        update(world, mistyped)
 
 
 @pytest.mark.parametrize(
