@@ -6,10 +6,12 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 NO_ACCESS: Final = "no-access"
 """The fault code for a user who may not use the daemon's socket."""
+
+START_DAEMON: Final = "systemctl start swarm"
 
 
 class Status(StrEnum):
@@ -31,7 +33,8 @@ class Check:
         text: a description of the finding.
         fault: a short identifier for the kind of problem, if there is one.
         fix: the remedy.
-        command: the part of ``fix`` that solves the problem when it is run on a manager.
+        commands: the parts of ``fix`` that are meant to be pasted, and so must not be wrapped.
+        command: the one of them that solves the problem when it is run on a manager.
         title: a headline. It is needed unless ``text`` begins with a headline and a colon.
         node: the ID of the affected node.
         service: the ID of the affected service.
@@ -44,6 +47,7 @@ class Check:
     text: str
     fault: str = ""
     fix: str = ""
+    commands: tuple[str, ...] = ()
     command: str = ""
     title: str = ""
     node: str = ""
@@ -55,17 +59,38 @@ class Check:
     def from_fields(cls, values: Mapping[str, Any]) -> Check:
         """Reverse :func:`dataclasses.asdict`. A later release may have added fields."""
         known = {field.name: values[field.name] for field in fields(cls) if field.name in values}
-        return cls(**{**known, "status": Status(values["status"])})
+        # Compatibility with 0.13: its servers send no commands.
+        commands = values.get("commands", [values.get("fix", "")])
+        return cls(**{**known, "status": Status(values["status"]), "commands": tuple(commands)})
 
     def about(self, *, node: str = "", service: str = "") -> Check:
         return replace(self, node=node, service=service)
+
+    def with_commands(self, *commands: str) -> Check:
+        """Return a copy that marks commands in ``fix``. Those that it lacks are left out."""
+        present = [command for command in commands if command and command in self.fix]
+        return replace(self, commands=(*self.commands, *present))
+
+    def verbatim(self) -> Check:
+        """Return a copy whose remedy is never wrapped, for one that comes as plain text.
+
+        An agent's remedy, for example, does not say where its commands are.
+        """
+        return self.with_commands(self.fix)
 
     def cured_by(self, command: str) -> Check:
         """Return a copy with the command that fixes the problem.
 
         ``tests/lab/test_advice.py`` must run every kind of command that is passed here.
         """
-        return replace(self, command=command)
+        return replace(self, command=command).with_commands(command)
+
+
+class Remedy(NamedTuple):
+    """The ``fix`` of a check, and the commands in it."""
+
+    text: str
+    commands: tuple[str, ...] = ()
 
 
 def quoted_command(advice: str) -> str:

@@ -145,8 +145,9 @@ def examine_service(
         yield from judge_hidden_addresses(facts, name)
         running, wanted = facts.count_tasks(service)
         if wanted and not running and service.job_status is None:
-            fix = f"see 'swarm service ps --no-trunc {name}'"
-            yield failed("tasks", f"no task of {name} is running", fix, "not-running")
+            command = f"swarm service ps --no-trunc {name}"
+            text = f"no task of {name} is running"
+            yield failed("tasks", text, f"see '{command}'", "not-running").with_commands(command)
             yield from traffic
             return
     yield from judge_paths_of(facts, name)
@@ -160,7 +161,7 @@ def _examine_daemon(
 ) -> Iterator[Check]:
     """Yield the checks of a daemon that answers, and of its cluster."""
     for finding in info.warnings:
-        yield warning("daemon", finding.text, finding.remedy)
+        yield warning("daemon", finding.text, finding.remedy).verbatim()
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
         yield from check_cgroups()
     if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE and info.error:
@@ -176,7 +177,8 @@ def _examine_daemon(
         locked = info.lifecycle == local_pb2.NODE_LIFECYCLE_LOCKED
         problem = split_status(info.error or "it is starting", ". ")
         remedy = "swarm unlock" if locked else problem.remedy or "see 'journalctl -u swarm'"
-        yield failed("daemon", f"this node {_STATES[info.lifecycle]}: {problem.text}", remedy)
+        text = f"this node {_STATES[info.lifecycle]}: {problem.text}"
+        yield failed("daemon", text, remedy).verbatim()
     else:
         yield passed("daemon", f"version {info.version} is running and connected to a manager")
     if info.manager and (stalls := _ask_if_manager_hangs(client)):

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import re
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import click
 
 from swarmctl.diagnose.check import Check, Status, first_failure, lacks_access
 from swarmctl.diagnose.connectivity import DESCRIPTIONS, Connectivity, Result
-from swarmctl.diagnose.wrapping import line_width, wrap
 from swarmctl.text import natural, printable
 
 FIRST_CELL: Final = "from / to"
 MAX_FAILURES: Final = 10
 """Maximum number of node pairs whose errors are printed."""
+
+MIN_WIDTH: Final = 30
+"""Minimum number of characters for the text on each line, however narrow the terminal is."""
 
 _CAUSES: Final = (
     *("kernel", "addresses", "progress", "cluster", "daemon", "nodes", "agents", "engine"),
@@ -52,7 +58,7 @@ def print_report(checks: Sequence[Check], *, remark: str = "") -> None:
         for check in section:
             _print_check(check, width, with_fix=True)
     if remark:
-        click.echo(f"\n{wrap(remark, 0, line_width())}")
+        click.echo(f"\n{_fill(remark)}")
     failures = sorted((check for check in checks if check.status is Status.FAILED), key=_urgency)
     counts = {
         "failed": len(failures),
@@ -65,7 +71,7 @@ def print_report(checks: Sequence[Check], *, remark: str = "") -> None:
         summary += "; the swarm was not checked"
     elif not failures:
         summary = f"nothing failed; {summary}" if summary else "all checks passed"
-    click.secho(f"\n{wrap(f'Summary: {summary}', 0, line_width())}", bold=True)
+    click.secho(f"\n{_fill(f'Summary: {summary}')}", bold=True)
     for check in failures:
         _print_check(check, width, with_fix=check is failures[0])
 
@@ -83,7 +89,7 @@ def _name_width(checks: Iterable[Check]) -> int:
 
 def _print_check(check: Check, width: int, *, with_fix: bool) -> None:
     indent = width + 4
-    text = wrap(printable(check.text), indent, line_width())
+    text = _fill(printable(check.text), indent)
     click.echo(f"{_mark(check.status)} {printable(check.name):<{width}}  {text}")
     if with_fix and check.fix:
         print_fix(check, indent)
@@ -100,8 +106,33 @@ def print_trace(hops: Sequence[Check]) -> None:
 
 
 def print_fix(check: Check, indent: int = 0) -> None:
-    text = wrap(printable(check.fix), indent + len("Fix: "), line_width())
+    text = _fill(printable(check.fix), indent + len("Fix: "), map(printable, check.commands))
     click.echo(f"{'':<{indent}}{click.style('Fix:', bold=True)} {text}")
+
+
+def _fill(text: str, indent: int = 0, commands: Iterable[str] = ()) -> str:
+    """Fit a text that begins in column ``indent`` to the terminal.
+
+    Redirected text stays on one line, because scripts search whole lines.
+    """
+    if not sys.stdout.isatty():
+        return text
+    width = max(shutil.get_terminal_size().columns - indent, MIN_WIDTH)
+    return f"\n{'':<{indent}}".join(_lines(text, commands, width))
+
+
+def _lines(text: str, commands: Iterable[str], width: int) -> Iterator[str]:
+    """Wrap a text, but give each command one line, without the punctuation around it."""
+    wrap = textwrap.TextWrapper(width, break_long_words=False, break_on_hyphens=False).wrap
+    longest_first = sorted(filter(None, commands), key=len, reverse=True)
+    position = 0
+    if longest_first:
+        choices = "|".join(map(re.escape, longest_first))
+        for match in re.finditer(rf"('?)({choices})\1[,.;]? ?", text):
+            yield from wrap(text[position : match.start()])
+            yield f"  {match[2]}" if match.start() else match[2]
+            position = match.end()
+    yield from wrap(text[position:])
 
 
 def as_json(check: Check) -> dict[str, Any]:

@@ -349,9 +349,13 @@ def _with_ending(nodes: Nodes, path: Path, hops: tuple[Check, ...]) -> tuple[Che
     ending = find_ending(outcome, path.target.endpoint.listeners)
     has_cause = ending.cause not in {Cause.IN_TRANSIT, Cause.UNKNOWN}
     explained = (
-        replace(hop, fix=ending.fix) if hop is failure and has_cause else hop for hop in hops
+        replace(hop, fix=ending.fix, commands=ending.commands)
+        if hop is failure and has_cause
+        else hop
+        for hop in hops
     )
-    return (*explained, failed("packets", ending.text, ending.fix, ending.fault))
+    last = failed("packets", ending.text, ending.fix, ending.fault)
+    return (*explained, last.with_commands(*ending.commands))
 
 
 def find_cause(

@@ -164,7 +164,8 @@ def judge_stale(stale: Iterable[Stale], docker_nodes: Collection[str] = ()) -> I
             listed = ", ".join(users[:MAX_EXAMPLES])
             fix += f"; if the entries remain, restart the daemon of {listed}{more}"
         judge = failed if tasks[0].is_backend else warning
-        yield judge("backends", f"{node} announces what does not run: {examples}", fix)
+        text = f"{node} announces what does not run: {examples}"
+        yield judge("backends", text, fix).with_commands(restart)
 
 
 def _describe(task: Stale) -> str:

@@ -152,11 +152,12 @@ def _summary(facts: ClusterFacts, name: str, text: str) -> Check:
 
 def _judge_errors(facts: ClusterFacts) -> Iterator[Check]:
     for name, error in facts.errors.items():
+        restart = "systemctl restart swarm"
         fix = (
             f"if 'swarm info' works on {name}, look for a firewall, or for a second host with its"
-            " address. Otherwise, unless it is overloaded, run there: systemctl restart swarm"
+            f" address. Otherwise, unless it is overloaded, run there: {restart}"
         )
-        yield failed("agents", f"{name}: {error}", fix)
+        yield failed("agents", f"{name}: {error}", fix).with_commands(restart)
     for name, answer in facts.answers.items():
         if answer.error:
             yield judge_agent_error(name, answer.error)
@@ -376,7 +377,7 @@ def _judge_fast_path(facts: ClusterFacts) -> Iterator[Check]:
             continue
         text = f"the fast path is off on {', '.join(names)}: {problem.text}"
         if problem.remedy:
-            yield note("fastpath", text, problem.remedy)
+            yield note("fastpath", text, problem.remedy).verbatim()
         else:  # The fast path is disabled, or cannot work with this underlay.
             yield passed("fastpath", text)
 
@@ -388,7 +389,7 @@ def _judge_warnings(facts: ClusterFacts) -> Iterator[Check]:
         for problem in answer.problems:
             hosts.setdefault(problem, []).append(name)
     for problem, names in hosts.items():
-        yield note("host", f"{', '.join(names)}: {problem.text}", problem.remedy)
+        yield note("host", f"{', '.join(names)}: {problem.text}", problem.remedy).verbatim()
 
 
 def _manager_ports(facts: ClusterFacts) -> str:

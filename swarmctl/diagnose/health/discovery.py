@@ -35,9 +35,13 @@ def _lacks_fallback(node: Node) -> bool:
     return Feature.FALLBACK not in engine.labels.get(FEATURES_LABEL, "").split(",")
 
 
+def fallback_command(name: str) -> str:
+    return f"swarm service update --label-add {FALLBACK}=true {name}"
+
+
 def advise_fallback(name: str, labels: Mapping[str, str], nodes: Iterable[Node]) -> str:
     """Return how to let containers reach a service's starting tasks."""
-    advice = f"run 'swarm service update --label-add {FALLBACK}=true {name}'"
+    advice = f"run '{fallback_command(name)}'"
     if STACK_LABEL in labels:
         advice = f"add '{FALLBACK}: \"true\"' to deploy.labels of {name}, and deploy again"
     dockers = [

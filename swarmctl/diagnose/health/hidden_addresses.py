@@ -19,7 +19,7 @@ from swarm.settings.policy import STACK_LABEL
 from swarm.settings.routes import PRIVATE_RANGES, HostRoute, decode_routes, routes_of
 from swarm.specs import settings_of
 from swarm.util.ip import IPNetwork
-from swarmctl.diagnose.check import Check, note, warning
+from swarmctl.diagnose.check import Check, Remedy, note, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts, networks_of
 from swarmctl.text import listed
 
@@ -61,12 +61,12 @@ def judge_hidden_addresses(facts: ClusterFacts, service: str = "") -> Iterator[C
     yield from _limited(notes, 1)
 
 
-def remedy_for_hidden(facts: ClusterFacts, network_name: str, address: str) -> str:
-    """Return the remedy if an unused address of a network is probably an outside host's, or ""."""
+def remedy_for_hidden(facts: ClusterFacts, network_name: str, address: str) -> Remedy | None:
+    """Return the remedy if an unused address of a network is probably an outside host's."""
     network = next((it for it in facts.networks if it.spec.annotations.name == network_name), None)
     host = next(_parsed([address]), None)
     if network is None or host is None:
-        return ""
+        return None
     services = [it for it in facts.services.values() if network.id in networks_of(it)]
     subnets = _subnets_of(network)
     is_hidden = (
@@ -77,7 +77,7 @@ def remedy_for_hidden(facts: ClusterFacts, network_name: str, address: str) -> s
             for target in _outside_targets(facts)
         )
     )
-    return _remedy(network, services) if is_hidden else ""
+    return _remedy(network, services) if is_hidden else None
 
 
 def _subnets_of(network: Network) -> list[IPNetwork]:
@@ -123,12 +123,14 @@ def _judge_network(
     )
     is_likely = named or any(it.route.rules_out(subnet) for it in hidden for subnet in subnets)
     report = warning if is_likely and services else note
-    check = report("subnets", text, _remedy(network, services), FAULT)
+    fix, commands = _remedy(network, services)
+    check = report("subnets", text, fix, FAULT).with_commands(*commands)
     yield replace(check, title=f"network {name} hides addresses")
 
 
-def _remedy(network: Network, services: Sequence[Service]) -> str:
+def _remedy(network: Network, services: Sequence[Service]) -> Remedy:
     name = network.spec.annotations.name
+    commands: tuple[str, ...] = ()
     if network.spec.ingress:
         cure = (
             "replace the ingress network by one with another --subnet; see docs/networking/ports.md"
@@ -140,13 +142,15 @@ def _remedy(network: Network, services: Sequence[Service]) -> str:
         )
     elif services:
         example = services[0].spec.annotations.name
+        move = f"swarm service update --network-rm {name} --network-add NEW {example}"
+        commands = (move,)
         cure = (
             "create a network NEW with a --subnet that your site does not use, and move each"
-            f" service there: swarm service update --network-rm {name} --network-add NEW {example}"
+            f" service there: {move}"
         )
     else:
         cure = "create the network again with another --subnet"
-    return f"if containers need those addresses, {cure}"
+    return Remedy(f"if containers need those addresses, {cure}", commands)
 
 
 def _outside_targets(facts: ClusterFacts) -> dict[_Target, set[str]]:

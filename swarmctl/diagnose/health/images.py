@@ -45,12 +45,13 @@ def judge_images(listing: ListImagesResponse, facts: ClusterFacts) -> Iterator[C
         if not image.managers:
             yield _missing(subject, reference.local_tag, is_current=image.reference in current)
         elif leaving.issuperset(image.managers):
+            demote = f"swarm node demote --force {' '.join(image.managers)}"
             yield warning(
                 "images",
                 f"the demotion of {holders} waits until another manager has a copy of {subject}",
                 "if the copy does not finish, see 'journalctl -u swarm' on the leader;"
-                f" 'swarm node demote --force {' '.join(image.managers)}' gives up the image",
-            )
+                f" '{demote}' gives up the image",
+            ).with_commands(demote)
         else:
             count = f"{len(image.managers)} of {listing.manager_count} managers ({holders})"
             yield warning(
@@ -65,13 +66,16 @@ def judge_images(listing: ListImagesResponse, facts: ClusterFacts) -> Iterator[C
 
 def _missing(subject: str, tag: str, *, is_current: bool) -> Check:
     text = f"no reachable manager has {subject}"
+    save = f"docker save {tag}"
     fix = (
         "start the manager that has it, or push it again with 'swarm image push'; on a node that"
-        f" has run it, 'docker save {tag}' exports it"
+        f" has run it, '{save}' exports it"
     )
     if is_current:
-        return failed("images", f"{text}, so its tasks cannot start on other nodes", fix)
-    return note("images", f"{text}, which a rollback would need", fix)
+        return failed(
+            "images", f"{text}, so its tasks cannot start on other nodes", fix
+        ).with_commands(save)
+    return note("images", f"{text}, which a rollback would need", fix).with_commands(save)
 
 
 def _images(service: Service) -> Iterable[str]:

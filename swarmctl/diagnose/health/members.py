@@ -16,7 +16,7 @@ from swarm.reports.problems import Problem
 from swarm.reports.restore import NOT_CONNECTED, is_unseen, reconnect_command, replace_command
 from swarm.reports.stalls import Part, Stall, explain
 from swarm.settings.local_data import unprotected_data
-from swarmctl.diagnose.check import Check, failed, note, passed, warning
+from swarmctl.diagnose.check import START_DAEMON, Check, Remedy, failed, note, passed, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.text import listed
 
@@ -31,13 +31,13 @@ def judge_nodes(facts: ClusterFacts) -> Iterator[Check]:
 def judge_problem(check: str, node: str, problem: Problem) -> Check:
     """Return a failed check for a node that cannot run tasks."""
     remedy = problem.remedy or "see 'journalctl -u swarm' on that node"
-    return failed(check, f"{node} gets no tasks: {problem.text}", remedy, "cut-off")
+    return failed(check, f"{node} gets no tasks: {problem.text}", remedy, "cut-off").verbatim()
 
 
 def judge_engine(node: str, problem: Problem) -> Check:
     """Return a failed check for a node whose container engine is down."""
     remedy = problem.remedy or "start the engine"
-    return failed("engine", f"{node} runs no images: {problem.text}", remedy)
+    return failed("engine", f"{node} runs no images: {problem.text}", remedy).verbatim()
 
 
 def judge_stalls(node: str, stalls: Iterable[Stall]) -> Iterator[Check]:
@@ -47,7 +47,8 @@ def judge_stalls(node: str, stalls: Iterable[Stall]) -> Iterator[Check]:
             problem = explain(stall.part)
             text = f"{node} has been stalled for at least {stall.seconds:.0f} s: {problem.text}"
             yield replace(
-                failed("progress", text, problem.remedy, "stalled"), title=f"{node} is stalled"
+                failed("progress", text, problem.remedy, "stalled").verbatim(),
+                title=f"{node} is stalled",
             )
 
 
@@ -107,14 +108,15 @@ def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
     answer = facts.answers.get(name, NodeFacts())
     if is_refusal(message):
         problem = split_status(message, "; ")
-        yield failed("nodes", f"{name} is {problem.text}", problem.remedy, "refused")
+        yield failed("nodes", f"{name} is {problem.text}", problem.remedy, "refused").verbatim()
     elif state is NodeState.DISCONNECTED and message:
         yield judge_problem("nodes", name, status_problem(message, answer.status_problem))
     elif state is NodeState.DOWN:
         yield _judge_lost(facts, name, node)
     elif is_unseen(node):
         text = f"{name} is {state.name.lower()}: {NOT_CONNECTED}"
-        yield failed("nodes", text, f"if this lasts, {_how_to_return(facts, name, node)}", "down")
+        start, commands = _how_to_return(facts, name, node)
+        yield failed("nodes", text, f"if this lasts, {start}", "down").with_commands(*commands)
     elif state is not NodeState.READY:
         text = f"{name} is {state.name.lower()}: {message or 'it has not connected yet'}"
         yield failed("nodes", text, f"if this lasts, run 'swarm doctor' on {name}", "down")
@@ -123,7 +125,7 @@ def _judge_node(facts: ClusterFacts, name: str, node: Node) -> Iterator[Check]:
         yield judge_engine(name, problem)
     if reports_clone(message):
         problem = split_status(message, ". ")
-        yield failed("nodes", f"{name}: {problem.text}", problem.remedy, "clone")
+        yield failed("nodes", f"{name}: {problem.text}", problem.remedy, "clone").verbatim()
 
 
 def _judge_lost(facts: ClusterFacts, name: str, node: Node) -> Check:
@@ -137,38 +139,40 @@ def _judge_lost(facts: ClusterFacts, name: str, node: Node) -> Check:
     if homes:
         sentences.append(f"It has the data of {listed(map(_slot_name, homes))}")
     text = ". ".join((*sentences, *_fate_of_tasks(facts, node)))
-    start = _how_to_return(facts, status.hostname, node)
+    start, commands = _how_to_return(facts, status.hostname, node)
     needed = [home for home in homes if facts.is_in_use(home)]
     if needed:
         slots = listed(map(_slot_name, needed))
         fix = f"{start}. Removing the node would not start {slots}"
         if status.successor:
-            fix = f"give {slots} a new home before you remove the old node: "
-            fix += replace_command(node.id, status.successor)
-        return failed("nodes", text, fix, "down")
+            command = replace_command(node.id, status.successor)
+            fix = f"give {slots} a new home before you remove the old node: {command}"
+            commands = (command,)
+        return failed("nodes", text, fix, "down").with_commands(*commands)
     # Without --force, the command is refused if the node has returned in the meantime.
     reference = name if name == status.hostname and _PLAIN_NAME.fullmatch(name) else node.id
     command = f"swarm node rm {reference}"
     if node.manager_status is not None:
         command = f"swarm node demote {reference} && {command}"
     condition = "if it is the same host" if status.successor else f"{start}. If it will not return"
-    return failed("nodes", text, f"{condition}, run '{command}'", "down").cured_by(command)
+    check = failed("nodes", text, f"{condition}, run '{command}'", "down")
+    return check.with_commands(*commands).cured_by(command)
 
 
-def _how_to_return(facts: ClusterFacts, host: str, node: Node) -> str:
+def _how_to_return(facts: ClusterFacts, host: str, node: Node) -> Remedy:
     """Return the advice that brings an absent node back."""
     engine = node.description.engine if node.description else None
     is_docker = engine is not None and AGENT_VERSION_LABEL not in engine.labels
     if not is_unseen(node):
-        unit = "docker" if is_docker else "swarm"
-        return f"check that {host} is up, and run 'systemctl start {unit}' there"
-    if is_docker:
-        return (
-            f"run 'docker swarm leave' on {host}, and then the output of 'swarm join-token worker'"
-        )
-    statuses = (other.manager_status for other in facts.nodes.values())
-    leader = next((status.addr for status in statuses if status and status.leader), "ADDRESS")
-    return f"check that {host} is up, and run '{reconnect_command(leader)}' there"
+        command = "systemctl start docker" if is_docker else START_DAEMON
+    elif is_docker:
+        leave, token = "docker swarm leave", "swarm join-token worker"
+        return Remedy(f"run '{leave}' on {host}, and then the output of '{token}'", (leave, token))
+    else:
+        statuses = (other.manager_status for other in facts.nodes.values())
+        leader = next((status.addr for status in statuses if status and status.leader), "ADDRESS")
+        command = reconnect_command(leader)
+    return Remedy(f"check that {host} is up, and run '{command}' there", (command,))
 
 
 def _fate_of_tasks(facts: ClusterFacts, node: Node) -> Iterator[str]:

@@ -36,7 +36,7 @@ def judge_other_hosts(answers: Iterable[Answer]) -> Iterator[Check]:
             fault=check.fault,
             fix=check.fix and f"on {nodes}: {check.fix}",
             is_note=check.is_note,
-        )
+        ).verbatim()
     for reason, names in errors.items():
         yield unknown("hosts", f"not checked: {listed(names)}: {reason}")
 
@@ -47,7 +47,8 @@ def merge_repeated(own: Iterable[Check], others: Iterable[Check]) -> Iterator[Ch
     for check in own:
         for other in rest:
             place, _, text = other.text.partition(": ")
-            same = replace(check, text=other.text, fix=check.fix and f"{place}: {check.fix}")
+            fix = check.fix and f"{place}: {check.fix}"
+            same = replace(check, text=other.text, fix=fix, commands=other.commands)
             if place.startswith("on ") and text == check.text and other == same:
                 rest.remove(other)
                 yield replace(check, text=f"{text}; likewise {place}")

@@ -18,7 +18,8 @@ def as_checks(findings: Iterable[Finding]) -> list[Check]:
     checks = []
     for finding in sorted(findings, key=lambda finding: not finding.is_problem):
         report = failed if finding.is_problem else warning
-        checks.append(report(_NAME, finding.text, finding.fix, finding.fault))
+        check = report(_NAME, finding.text, finding.fix, finding.fault)
+        checks.append(check.with_commands(quoted_command(finding.fix)))
     return checks or [passed(_NAME, "no problems in labels and policy rules")]
 
 

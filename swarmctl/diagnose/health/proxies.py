@@ -29,4 +29,4 @@ def check_traefik(client: Client, facts: ClusterFacts) -> Iterator[Check]:
     names = {network.id: network.spec.annotations.name for network in facts.networks}
     for service_id, spec in lacking.items():
         problem = traefik.advice(spec, proxies, names)
-        yield warning("traefik", problem.text, problem.remedy).about(service=service_id)
+        yield warning("traefik", problem.text, problem.remedy).verbatim().about(service=service_id)

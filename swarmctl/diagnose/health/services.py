@@ -30,7 +30,11 @@ from swarm.settings.policy import STACK_LABEL
 from swarm.util.durations import SECOND
 from swarmctl.diagnose.check import Check, note, quoted_command, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
-from swarmctl.diagnose.health.discovery import advise_fallback, misses_health_check
+from swarmctl.diagnose.health.discovery import (
+    advise_fallback,
+    fallback_command,
+    misses_health_check,
+)
 from swarmctl.text import listed
 
 MAX_DELAY: Final = 120 * SECOND
@@ -98,16 +102,18 @@ def _judge_tasks(facts: ClusterFacts, service: Service, *, explained: int) -> It
     if report is not None and report.phase is RolloutPhase.UPDATING:
         yield from _judge_waiting_update(report)
     elif report is not None and report.old_version and report.phase is not RolloutPhase.PAUSED:
+        command = f"swarm service update {name}"
         yield warning(
             "services",
             f"{name} is not up to date: {report.old_version.text}",
-            f"deploy a version that works, or fix the cause and run 'swarm service update {name}'",
+            f"deploy a version that works, or fix the cause and run '{command}'",
             "old-version",
-        )
+        ).with_commands(command)
     if update and update.state is UpdateState.PAUSED and update.restart:
         text = f"the restart of {name} is paused: {update.message}"
-        fix = f"see 'swarm service logs {name}', remove the cause, and run 'swarm compose restart'"
-        yield warning("services", text, fix, "update-paused")
+        logs, command = f"swarm service logs {name}", "swarm compose restart"
+        fix = f"see '{logs}', remove the cause, and run '{command}'"
+        yield warning("services", text, fix, "update-paused").with_commands(logs, command)
     elif update and update.state is UpdateState.PAUSED and service.previous_spec:
         command = f"swarm service rollback {name}"
         advice = f"deploy a version that works, or run '{command}'"
@@ -173,7 +179,7 @@ def _judge_missing(facts: ClusterFacts, service: Service, text: str) -> Check:
     if not has_failed:
         return check
     command = f"swarm service update --force {name}"
-    fix = f"see 'swarm service ps --no-trunc {name}', remove the cause, and run '{command}'"
+    fix = f"see '{_list_tasks(name)}', remove the cause, and run '{command}'"
     return replace(check, fix=fix).cured_by(command)
 
 
@@ -198,7 +204,7 @@ def _judge_discovery(facts: ClusterFacts, service: Service) -> Iterator[Check]:
             f"no task of {name} is healthy, and without {FALLBACK} its name leads to none",
             f"if its peers must reach it first, {advice}",
             "late-discovery",
-        )
+        ).with_commands(fallback_command(name))
 
 
 def _judge_clients(facts: ClusterFacts, service: Service) -> Iterator[Check]:
@@ -234,18 +240,24 @@ def _judge_engine_warnings(facts: ClusterFacts, service: Service) -> Iterator[Ch
             for text in warnings:
                 nodes.setdefault(text, set()).add(task.node_id)
     name = service.spec.annotations.name
+    command = f"swarm service update --force {name}"
     for text, node_ids in nodes.items():
         hosts = [host for host, node in facts.nodes.items() if node.id in node_ids]
         yield note(
             "services",
             f"the engine on {listed(hosts)} warns about {name}: {text}",
-            f"change the service, or fix the host and run 'swarm service update --force {name}'",
+            f"change the service, or fix the host and run '{command}'",
             "engine-warning",
-        )
+        ).with_commands(command)
 
 
 def _see_tasks(check: str, text: str, name: str, fault: str) -> Check:
-    return warning(check, text, f"'swarm service ps --no-trunc {name}' shows every task", fault)
+    command = _list_tasks(name)
+    return warning(check, text, f"'{command}' shows every task", fault).with_commands(command)
+
+
+def _list_tasks(name: str) -> str:
+    return f"swarm service ps --no-trunc {name}"
 
 
 def _judge_homes(facts: ClusterFacts, service: Service) -> Iterator[Check]:
@@ -269,9 +281,11 @@ def _judge_homes(facts: ClusterFacts, service: Service) -> Iterator[Check]:
             yield replace(check, fix=fix).cured_by(command)
         elif pin_of(service.spec) == home.node_id:  # A release would leave the pin.
             fix = f"bring {status.hostname} back, or restore its data elsewhere and run"
-            yield replace(check, fix=f"{fix} '{replace_command(home.node_id)}'")
+            command = replace_command(home.node_id)
+            yield replace(check, fix=f"{fix} '{command}'").with_commands(command)
         else:  # Offer no command, because releasing the slot abandons its data.
-            yield replace(check, fix=f"bring {status.hostname} back. Otherwise, {status.advice}")
+            fix = f"bring {status.hostname} back. Otherwise, {status.advice}"
+            yield replace(check, fix=fix).with_commands(quoted_command(status.advice))
 
 
 def _judge_data(facts: ClusterFacts, service: Service) -> Iterator[Check]:
@@ -290,17 +304,18 @@ def _judge_data(facts: ClusterFacts, service: Service) -> Iterator[Check]:
             fix = (
                 f"first make sure that it runs where its data is, as it will stay there. Then {fix}"
             )
-            command = ""
-        check = warning("data", text, fix, "unprotected-data").cured_by(command)
+        check = warning("data", text, fix, "unprotected-data")
+        check = check.with_commands(command) if former else check.cured_by(command)
         yield replace(check, title=f"{name} can lose its data")
     for risk in two_writers(spec):
         fix = risk.fix
         command = quoted_command(risk.fix)
         nodes = [home.node_id for home in facts.homes_of(service) if facts.is_in_use(home)]
-        if len(set(nodes)) < len(nodes):  # the limit alone would leave a slot waiting for ever
+        is_shared = len(set(nodes)) < len(nodes)
+        if is_shared:  # the limit alone would leave a slot waiting for ever
             fix += "; then move the slots that share a node with 'swarm service release'"
-            command = ""
-        check = warning("data", risk.text, fix, "two-writers").cured_by(command)
+        check = warning("data", risk.text, fix, "two-writers")
+        check = check.with_commands(command) if is_shared else check.cured_by(command)
         yield replace(check, title=f"the data of {name} can have two writers")
 
 
@@ -331,8 +346,9 @@ def _judge_job(facts: ClusterFacts, job: Service, status: JobStatus) -> Iterator
             success_time = _time(success) if success else "none recorded"
             text += f". Last success: {success_time}"
         command = f"swarm service update --force {name}"
-        fix = f"see 'swarm service logs {name}', remove the cause, and run '{command}'"
-        yield warning("jobs", text, fix, "job-failed").cured_by(command)
+        logs = f"swarm service logs {name}"
+        fix = f"see '{logs}', remove the cause, and run '{command}'"
+        yield warning("jobs", text, fix, "job-failed").with_commands(logs).cured_by(command)
     for task in tasks:
         is_waiting = task.status.state is TaskState.PENDING and task.status.err
         if is_waiting and task.desired_state < TaskState.SHUTDOWN:

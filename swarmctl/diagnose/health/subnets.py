@@ -37,7 +37,7 @@ def _judge_local_network(node: str, overlap: SubnetOverlap) -> Check:
         check = note(
             "subnets", f"{node}: {problem.text}, so no container can use both", problem.remedy
         )
-    return replace(check, title=f"networks overlap on {node}")
+    return replace(check.verbatim(), title=f"networks overlap on {node}")
 
 
 def _named(overlap: SubnetOverlap, networks: Iterable[Network]) -> SubnetOverlap:

@@ -20,7 +20,7 @@ from swarm.reports.traffic import (
 )
 from swarm.settings.policy import STACK_LABEL
 from swarm.util.durations import SECOND
-from swarmctl.diagnose.check import Check, passed, unknown, warning
+from swarmctl.diagnose.check import Check, Remedy, passed, unknown, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.diagnose.health.hidden_addresses import remedy_for_hidden
 from swarmctl.diagnose.nodes import Answer
@@ -38,7 +38,7 @@ class _Finding(NamedTuple):
     fault: str
     client: str
     text: str
-    fix: str
+    fix: Remedy
     age: float
     servers: tuple[str, ...] = ()
     node: str = ""
@@ -79,7 +79,7 @@ def judge_traffic(
 
 def _warnings(findings: Sequence[_Finding]) -> Iterator[Check]:
     """Yield a warning for each text and remedy, which names all clients that have them."""
-    groups: dict[tuple[str, str], list[_Finding]] = defaultdict(list)
+    groups: dict[tuple[str, Remedy], list[_Finding]] = defaultdict(list)
     for finding in sorted(findings):
         groups[finding.text, finding.fix].append(finding)
     ordered = list(groups.values())
@@ -89,7 +89,8 @@ def _warnings(findings: Sequence[_Finding]) -> Iterator[Check]:
         nodes = listed({finding.node for finding in group})
         age = min(finding.age for finding in group)
         text = f"{clients} on {nodes} {first.text} (last seen {age:.0f} s ago)"
-        yield warning(_NAME, printable(text), printable(first.fix), first.fault)
+        check = warning(_NAME, printable(text), printable(first.fix.text), first.fault)
+        yield check.with_commands(*map(printable, first.fix.commands))
     if others := {finding.client for group in ordered[MAX_LINES:] for finding in group}:
         text = printable(f"further failures concern {listed(others)}")
         yield warning(_NAME, text, "run 'swarm doctor SERVICE'", findings[0].fault)
@@ -170,7 +171,9 @@ class _Judge:
         elif failed.former_owner:
             fault = "unknown-name"
             reason = f"{failed.former_owner} had that name, but has left the network"
-            fix = f"bring {failed.former_owner} back, or configure {client.name} with another name"
+            fix = Remedy(
+                f"bring {failed.former_owner} back, or configure {client.name} with another name"
+            )
         else:
             return None
         text = f"could not resolve {failed.name}: {reason}"
@@ -196,20 +199,21 @@ class _Judge:
         has_errors = any(task.status.err for task in self._facts.tasks_of(service))
         return not running and (not wanted or has_errors)
 
-    def _explain_absence(self, name: str) -> tuple[str, str]:
+    def _explain_absence(self, name: str) -> tuple[str, Remedy]:
         """Return the reason why a service without running tasks does not answer, and the remedy."""
         service = self._facts.services_by_name.get(name)
         if service is not None and self._facts.count_tasks(service) == (0, 0):
-            return f"{name} is stopped or has no replicas", f"start {name}, or scale it up"
-        return f"no task of {name} is running", f"see 'swarm service ps --no-trunc {name}'"
+            return f"{name} is stopped or has no replicas", Remedy(f"start {name}, or scale it up")
+        command = f"swarm service ps --no-trunc {name}"
+        return f"no task of {name} is running", Remedy(f"see '{command}'", (command,))
 
-    def _advise_network(self, client: _Client, network: str) -> str:
+    def _advise_network(self, client: _Client, network: str) -> Remedy:
         if not client.is_service:
-            return f"on {client.node}: swarm network connect {network} {client.name}"
+            command = f"swarm network connect {network} {client.name}"
+            return Remedy(f"on {client.node}: {command}", (command,))
         command = f"swarm service update --network-add {network} {client.name}"
-        return (
-            f"{command}; add it to the Compose file, too" if self._stack(client.name) else command
-        )
+        also = "; add it to the Compose file, too" if self._stack(client.name) else ""
+        return Remedy(command + also, (command,))
 
     def _names_of(self, service: Service) -> Iterator[NameOwner]:
         name = service.spec.annotations.name
@@ -252,7 +256,7 @@ def _refused(refusal: RefusedFlow) -> _Finding:
     if key.server_kind == OUTSIDE:
         text = f"could not connect to {target}: its outbound rules refuse that"
         rule = f"{port} to {key.server}"
-        fix = f"swarm service update --outbound-add '{rule}' {key.client}"
+        fix = command = f"swarm service update --outbound-add '{rule}' {key.client}"
         if key.client_kind != SERVICE:
             fix = f"start the container with '{rule}' in its label overswarm.outbound"
         fix += "; 'swarm flows' shows the address's host name"
@@ -261,11 +265,13 @@ def _refused(refusal: RefusedFlow) -> _Finding:
             f"could not connect to {target}: the policy of network {refusal.network} refuses that"
         )
         rule = f"{port} from {key.client_kind}:{key.client}"
-        fix = f"swarm service update --allow-add '{rule}' {key.server}"
+        command = f"swarm service update --allow-add '{rule}' {key.server}"
         if key.server_kind != SERVICE:
             rules = "; ".join((*refusal.server_rules, rule))
-            fix = f"swarm network update --allow '{key.server}={rules}' {refusal.network}"
-    return _Finding("policy", key.client, text, f"to allow it: {fix}", refusal.age, (key.server,))
+            command = f"swarm network update --allow '{key.server}={rules}' {refusal.network}"
+        fix = command
+    remedy = Remedy(f"to allow it: {fix}", (command,))
+    return _Finding("policy", key.client, text, remedy, refusal.age, (key.server,))
 
 
 def _outage(client: _Client, outage: NameServerOutage) -> _Finding:
@@ -279,7 +285,7 @@ def _outage(client: _Client, outage: NameServerOutage) -> _Finding:
         "repair the server or the path to it, or name another one: with --dns (in Compose: dns), or"
         " else in the host's /etc/resolv.conf, and then replace the containers"
     )
-    return _Finding("name-server", client.name, text, fix, outage.age)
+    return _Finding("name-server", client.name, text, Remedy(fix), outage.age)
 
 
 def _unused_address(client: _Client, unused: UnusedAddress, facts: ClusterFacts) -> _Finding:
@@ -288,18 +294,21 @@ def _unused_address(client: _Client, unused: UnusedAddress, facts: ClusterFacts)
         f"could not connect to {unused.address} ({unused.port}/tcp): nothing on network"
         f" {unused.network} has that address{former}"
     )
-    restart = f"run 'swarm service update --force {client.name}'"
+    command = f"swarm service update --force {client.name}"
+    commands: tuple[str, ...] = (command,)
+    restart = f"run '{command}'" if client.is_service else f"restart {client.name}"
     fix = (
-        f"{restart if client.is_service else f'restart {client.name}'}, and configure it with a"
+        f"{restart}, and configure it with a"
         " name that it resolves again (nginx needs 'resolver 127.0.0.11' and a variable)"
     )
     if not unused.former_owner:
         if remedy := remedy_for_hidden(facts, unused.network, unused.address):
             text += ", and the network's subnet hides any outside host with it"
-            fix = remedy
+            fix, commands = remedy
         else:
             fix = (
                 f"if that is an outside host, {unused.network} needs another subnet. If it is a"
                 f" container's old address, {fix}"
             )
-    return _Finding("old-address", client.name, text, fix, unused.age, (unused.former_owner,))
+    remedy = Remedy(fix, commands)
+    return _Finding("old-address", client.name, text, remedy, unused.age, (unused.former_owner,))

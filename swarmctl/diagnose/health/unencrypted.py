@@ -8,7 +8,7 @@ from swarm.contract import ENCRYPTED_OPTION
 from swarm.model import Network, PublishMode
 from swarm.settings.addressing import port_key
 from swarm.util.port_ranges import show_ranges
-from swarmctl.diagnose.check import Check, note, warning
+from swarmctl.diagnose.check import Check, Remedy, note, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.text import listed
 
@@ -20,21 +20,23 @@ def judge_unencrypted_traffic(facts: ClusterFacts) -> Iterator[Check]:
             continue
         name = network.spec.annotations.name
         if network.spec.ingress and (ports := _ports_of_encrypted_services(facts)):
+            fix, commands = _how_to_encrypt(network)
             # This is only a note, because the ports may carry TLS.
             yield note(
                 "ingress",
                 f"traffic to {listed(ports)} crosses hosts unencrypted: published ports use the"
                 " ingress network, not the service's encrypted network",
-                f"use TLS, publish in host mode, or {_how_to_encrypt(network)}",
+                f"use TLS, publish in host mode, or {fix}",
                 "unencrypted-ingress",
-            )
+            ).with_commands(*commands)
         elif facts.encrypts_networks and _lacks_encryption_option(network):
+            fix, commands = _how_to_encrypt(network)
             yield warning(
                 "networks",
                 f"network {name} is not encrypted, although this swarm encrypts new networks",
-                _how_to_encrypt(network),
+                fix,
                 "unencrypted-network",
-            )
+            ).with_commands(*commands)
 
 
 def _is_encrypted(network: Network) -> bool:
@@ -68,14 +70,18 @@ def _ports_of_encrypted_services(facts: ClusterFacts) -> list[str]:
     return ports
 
 
-def _how_to_encrypt(network: Network) -> str:
+def _how_to_encrypt(network: Network) -> Remedy:
     name = network.spec.annotations.name
     if not network.spec.ingress:
-        return "remove it and create it again with --opt encrypted, or with --opt encrypted=false"
+        return Remedy(
+            "remove it and create it again with --opt encrypted, or with --opt encrypted=false"
+        )
     ipv6 = " --ipv6" if network.spec.ipv6_enabled else ""
-    return (
+    remove = f"swarm network rm {name}"
+    create = f"swarm network create --ingress --opt encrypted{ipv6} {name}"
+    text = (
         "replace the ingress network: remove the published ports of all services (--publish-rm),"
-        f" wait for the updates to end, run 'swarm network rm {name}' and"
-        f" 'swarm network create --ingress --opt encrypted{ipv6} {name}', and publish them again"
+        f" wait for the updates to end, run '{remove}' and '{create}', and publish them again"
         " with the same addresses and allowlists"
     )
+    return Remedy(text, (remove, create))

@@ -197,7 +197,9 @@ def _judge_closing_filter(host: Host, table: Filter) -> Check:
         and table.hook == "forward"
         and host.admits([with_mesh_accepted(table)], connections) == ACCEPT
     ):
-        return warning("firewall", text, f"to open them, {RUN_AND_SAVE}{_accept_command(table)}")
+        command = _accept_command(table)
+        fix = f"to open them, {RUN_AND_SAVE}{command}"
+        return warning("firewall", text, fix).with_commands(command)
     # Prefer a rule that drops every client to one that drops only some.
     drops = _dropping_rules(table, connections)
     culprit = max(drops, key=drops.__getitem__)

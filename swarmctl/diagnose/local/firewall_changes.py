@@ -16,7 +16,7 @@ from swarm.contract import MESH_DEVICE
 from swarm.linux.firewall import ACCEPT, DROP, RETURN, UNKNOWN, Filter, Packet, Rule, acts_as_policy
 from swarm.linux.iptables import ISOLATION_STAGE_2
 from swarm.reports.mesh import MESH_ADDRESSES
-from swarmctl.diagnose.check import Check, warning
+from swarmctl.diagnose.check import Check, Remedy, warning
 from swarmctl.diagnose.local.firewall_connections import InboundConnection, Interface
 
 MESH_ADDRESS: Final = str(MESH_ADDRESSES[4])
@@ -84,13 +84,13 @@ def _drop_after_dockers_chains(table: Filter, flow: _Flow) -> Iterator[Check]:
         steps = alone.walk(flow.ours)
         if any(step.target == DROP and is_certain for step, is_certain in steps.items()):
             option = "-i" if flow.is_reply else "-o"
+            command = f"{table.program} -I FORWARD {rule.position} {option} {MESH_DEVICE} -j ACCEPT"
             yield warning(
                 "firewall",
                 f"{table.describe(rule)} drops traffic of the routing mesh,"
                 " which bypasses it in Docker Swarm",
-                f"unless that is intended, {RUN_AND_SAVE}"
-                f"{table.program} -I FORWARD {rule.position} {option} {MESH_DEVICE} -j ACCEPT",
-            )
+                f"unless that is intended, {RUN_AND_SAVE}{command}",
+            ).with_commands(command)
             return
 
 
@@ -123,7 +123,8 @@ def _differences(table: Filter, flow: _Flow) -> Iterator[Check]:
         else:
             effect = "closed ports may be open"
         text = f"{table.describe(rule)} matches only Docker Swarm's routing mesh, so {effect}"
-        check = warning("firewall", text, _copy_advice(table, rule, flow.ours))
+        fix, commands = _copy_advice(table, rule, flow.ours)
+        check = warning("firewall", text, fix).with_commands(*commands)
         yield replace(check, opens_ports=closes)
     for rule in _unmatched(drops, flow.ours, dockers, flow.dockers):
         if _excludes(rule, flow.dockers):
@@ -196,11 +197,13 @@ def _is_substitute(candidate: Rule, other: Packet, rule: Rule, packet: Packet) -
     return rule.target == ACCEPT or not candidate.may_match(packet)
 
 
-def _copy_advice(table: Filter, rule: Rule, packet: Packet) -> str:
+def _copy_advice(table: Filter, rule: Rule, packet: Packet) -> Remedy:
     """Return a remedy that copies a rule for our mesh, keeping its place and other conditions."""
     copies = [_copy(table, rule, packet, device) for device in OWN_DEVICES]
     if not all(copies):
-        return f"add the same for the interface {MESH_DEVICE}, or the address {MESH_ADDRESS}"
+        return Remedy(
+            f"add the same for the interface {MESH_DEVICE}, or the address {MESH_ADDRESS}"
+        )
     if table.program == "nft":
         add = f"add rule {table.table} {rule.chain} position {rule.position}"
         words = ["; ".join(f"{add} {text}" for text in dict.fromkeys(copies))]
@@ -208,7 +211,8 @@ def _copy_advice(table: Filter, rule: Rule, packet: Packet) -> str:
         _, name = table.table.split()
         words = [] if name == "filter" else ["-t", name]
         words += ["-I", rule.chain, str(rule.position), *shlex.split(copies[0])]
-    return RUN_AND_SAVE + shlex.join([table.program, *words])
+    command = shlex.join([table.program, *words])
+    return Remedy(RUN_AND_SAVE + command, (command,))
 
 
 def _copy(table: Filter, rule: Rule, packet: Packet, nft_device: str) -> str:

@@ -28,7 +28,16 @@ from swarm.contract import (
 from swarm.errors import DeadlineError, HostError
 from swarm.linux import cgroups, ipv6
 from swarm.linux.distribution import how_to_install
-from swarmctl.diagnose.check import NO_ACCESS, Check, failed, note, passed, unknown, warning
+from swarmctl.diagnose.check import (
+    NO_ACCESS,
+    START_DAEMON,
+    Check,
+    failed,
+    note,
+    passed,
+    unknown,
+    warning,
+)
 from swarmctl.diagnose.health.cluster import check_disk
 from swarmctl.diagnose.local import interfaces, netstate
 from swarmctl.diagnose.local.firewall import check_firewall
@@ -68,10 +77,10 @@ def check_configuration(state_dir: Path, *, daemon_runs: bool, vxlan_port: int) 
     """Run all checks of this host but that of the kernel's features, which a daemon does itself."""
     if not ipv6.kernel_has_ipv6():
         text = f"{ipv6.DISABLED}, so it cannot run containers on networks with IPv6"
-        yield note("features", text, f"if you need such networks, {ipv6.REMEDY}")
+        yield note("features", text, f"if you need such networks, {ipv6.REMEDY}").verbatim()
     yield from check_programs(f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin")
     if daemon_runs and not denies_access(Path(RUN_DIR, DOCKER_SOCKET)) and (snap := snap_problem()):
-        yield warning("programs", snap.text, snap.remedy)
+        yield warning("programs", snap.text, snap.remedy).verbatim()
     yield _check_clock()
     yield from _check_interfaces(vxlan_port)
     if not daemon_runs:
@@ -113,7 +122,7 @@ def judge_absent_daemon(error: str) -> Check:
     if is_starting_again or "SubState=auto-restart" in unit:
         text = "the daemon has failed, and systemd is starting it again"
         return failed("daemon", text, "see the cause in 'journalctl -u swarm'")
-    return failed("daemon", error, "systemctl start swarm")
+    return failed("daemon", error, START_DAEMON).verbatim()
 
 
 def try_kernel() -> list[dict[str, Any]]:
@@ -160,11 +169,11 @@ def judge_features(release: str, features: Sequence[Mapping[str, Any]]) -> Itera
         )
         if feature["name"] == "libnftables":
             text, _, remedy = feature["error"].partition(": ")
-            yield failed("programs", text, remedy)
+            yield failed("programs", text, remedy).verbatim()
         elif feature["optional"]:
-            yield note("features", text, feature["error"])
+            yield note("features", text, feature["error"]).verbatim()
         else:
-            yield failed("kernel", text, feature["error"])
+            yield failed("kernel", text, feature["error"]).verbatim()
 
 
 def check_programs(path: str) -> list[Check]:
@@ -174,7 +183,7 @@ def check_programs(path: str) -> list[Check]:
         missing = [name for name in programs if shutil.which(name, path=path) is None]
         if missing:
             text = f"'{command}' does not work without {', '.join(missing)}"
-            warnings.append(note("programs", text, how_to_install(*missing)))
+            warnings.append(note("programs", text, how_to_install(*missing)).verbatim())
     names = ", ".join(name for programs in PROGRAMS.values() for name in programs)
     return warnings or [passed("programs", f"{names} are installed")]
 
@@ -182,7 +191,7 @@ def check_programs(path: str) -> list[Check]:
 def check_cgroups() -> Iterator[Check]:
     """Yield a note for each missing cgroup controller. A swarm's agents report them instead."""
     for problem in cgroups.missing_controllers().values():
-        yield note("host", problem.text, problem.remedy)
+        yield note("host", problem.text, problem.remedy).verbatim()
 
 
 def _check_state_disk(state_dir: Path) -> Check:
@@ -204,7 +213,7 @@ def _check_clock() -> Check:
         "this host's clock is not synchronised; nodes refuse certificates if clocks differ by "
         "hours",
         how_to_install("an NTP client"),
-    )
+    ).verbatim()
 
 
 def _check_interfaces(vxlan_port: int) -> Iterator[Check]:

@@ -32,12 +32,13 @@ def _empty_slot(service: Service, target: str, addresses: list[IPAddress]) -> It
     spec = service.spec
     name = service.spec.annotations.name
     settings = addressing.parse_lenient(spec.annotations.labels)
-    fix = f"'swarm service ps {name}' shows why"
+    command = f"swarm service ps {name}"
+    fix = f"'{command}' shows why"
     for address, slot in settings.fixed():
         if address in addresses:
             owner = f"slot {slot} of service {name}" if slot else f"service {name}"
             text = f"{address} is reserved for {owner}, which has no running task"
-            yield failed("name", text, fix, "not-running")
+            yield failed("name", text, fix, "not-running").with_commands(command)
     label, _, number = target.rpartition(".")
     service_names = [name]
     for attachment in spec.task.networks or spec.networks:

@@ -90,12 +90,13 @@ def _judge(services: Iterable[Service], number: int, client: IPAddress | None) -
                 yield failed("clients", text, f"connect to {name} on one of its networks", FAULT)
             else:
                 selector = label_number if key == CLIENTS else key.removeprefix(f"{CLIENTS}.")
+                command = f"swarm service update --clients-add {selector}={client} {name}"
                 yield failed(
                     "clients",
                     f"{subject} does not admit {client} ({listed})",
-                    f"run 'swarm service update --clients-add {selector}={client} {name}'",
+                    f"run '{command}'",
                     FAULT,
-                )
+                ).with_commands(command)
 
 
 def _node_at(names: Names, nodes: Iterable[Node]) -> Node | None:

@@ -69,15 +69,16 @@ def _judge_group(source: Located, delivery: DeliveryFacts, *, is_bridged: bool) 
     if not delivery.routed:
         interface = source.endpoint.interface
         add_route = f"{recreate}, which adds the route"
+        prefix = "224.0.0.0/4" if kind == "multicast" else "255.255.255.255"
+        command = f"ip route add {prefix} dev {interface}"
         if is_bridged:  # A bridged network refuses the option.
-            prefix = "224.0.0.0/4" if kind == "multicast" else "255.255.255.255"
-            add_route = f"run 'ip route add {prefix} dev {interface}' in the container"
+            add_route = f"run '{command}' in the container"
         yield warning(
             "route",
             f"{source.endpoint.container} has no route that sends {kind} to network {network}",
             f"configure the program to use {interface}, or {add_route}",
             "no-route",
-        )
+        ).with_commands(command)
     receivers = _count(delivery.receivers, "other container")
     copies = f"{node} copies packets to {receivers} on network {network}"
     if delivery.scope == Scope.SWARM:

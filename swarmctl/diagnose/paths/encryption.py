@@ -100,7 +100,7 @@ def _judge_loss(node: str, peer: str, probe: ProbeFacts, back: ProbeFacts) -> Ch
     if _format(probe) == _PROTOCOL_50:
         fix += ". If the hosts have their own IPsec in transport mode, exempt that protocol from it"
     fix += f". If it does arrive, the IPsec counters on {peer} show why it is rejected: {_COUNTERS}"
-    return failed(NAME, text, fix, "esp-blocked")
+    return failed(NAME, text, fix, "esp-blocked").with_commands(_COUNTERS)
 
 
 def _format(probe: ProbeFacts) -> str:

@@ -17,7 +17,7 @@ from swarm.settings.network_options import (
     contains,
     parse_options,
 )
-from swarmctl.diagnose.check import Check, failed, note, warning
+from swarmctl.diagnose.check import Check, Remedy, failed, note, warning
 
 FAULT: Final = "foreign-address"
 
@@ -44,7 +44,8 @@ def judge_networks(reports: Iterable[Report]) -> Iterator[Check]:
         by_network[report.facts.network_id].append(report)
     for group in by_network.values():
         if any(_certain(report) for report in group):
-            yield warning(_NAME, _text(group), _fix(group), FAULT)
+            fix, flags = _fix(group)
+            yield warning(_NAME, _text(group), fix, FAULT).with_commands(*flags)
         for report in group:
             if report.facts.macs_dropped:
                 yield _judge_mac_limit(report)
@@ -54,7 +55,8 @@ def judge_networks(reports: Iterable[Report]) -> Iterator[Check]:
 
 def judge_unreachable(reports: Sequence[Report]) -> Check:
     """Return the failure of a trace whose end is one of the additions in ``reports``."""
-    return failed(_NAME, _text(reports), _fix(reports), FAULT)
+    fix, flags = _fix(reports)
+    return failed(_NAME, _text(reports), fix, FAULT).with_commands(*flags)
 
 
 def describe(node: str, use: ForeignUse) -> str:
@@ -123,12 +125,13 @@ def _bridge(facts: ForeignFacts) -> str:
     return advice
 
 
-def _fix(reports: Sequence[Report]) -> str:
+def _fix(reports: Sequence[Report]) -> Remedy:
     facts = reports[0].facts
     flags = _routed_flags(facts, [use for report in reports for use in _certain(report)])
     if not flags:
-        return _bridge(facts)
-    return f"{_bridge(facts)}. Or create it again as a routed network, with {shlex.join(flags)}"
+        return Remedy(_bridge(facts))
+    line = shlex.join(flags)
+    return Remedy(f"{_bridge(facts)}. Or create it again as a routed network, with {line}", (line,))
 
 
 def _routed_flags(facts: ForeignFacts, uses: Sequence[ForeignUse]) -> list[str]:

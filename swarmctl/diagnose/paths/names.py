@@ -9,7 +9,7 @@ from itertools import product
 
 from swarm.model import Task, TaskState
 from swarm.reports.facts import ConnectionFacts, EndpointFacts
-from swarmctl.diagnose.check import Check, failed, passed
+from swarmctl.diagnose.check import START_DAEMON, Check, failed, passed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -192,35 +192,36 @@ def _judge_end(name: str, text: str, matches: Sequence[Located], names: Names) -
 
 def _unknown_name(name: str, text: str, names: Names) -> Check:
     absence = names.services.get(text)
+    list_tasks = f"swarm service ps {text}"
     if absence is Absence.NO_NETWORK:
         return failed(
             name,
             f"service {text} is running, but on no overlay network, or only on the ingress network",
             f"swarm service update --network-add NETWORK {text}",
             "other-network",
-        )
+        ).verbatim()
     if absence is Absence.NOT_RUNNING:
         return failed(
             name,
             f"no task of service {text} is running",
-            f"'swarm service ps {text}' shows why",
+            f"'{list_tasks}' shows why",
             "not-running",
-        )
+        ).with_commands(list_tasks)
     if names.silent:
         nodes = "; ".join(f"{node}: {error}" for node, error in sorted(names.silent.items()))
         return failed(
             name,
             f"{text} was not found, but some nodes did not answer: {nodes}",
-            "start the agent there with 'systemctl start swarm'; containers keep running meanwhile",
+            f"start the agent there with '{START_DAEMON}'; containers keep running meanwhile",
             "agent",
-        )
+        ).with_commands(START_DAEMON)
     if absence is Absence.UNREPORTED:
         return failed(
             name,
             f"service {text} is running, but no node has reported its tasks",
-            f"'swarm service ps {text}' shows their nodes; Docker Swarm nodes report none",
+            f"'{list_tasks}' shows their nodes; Docker Swarm nodes report none",
             "unknown-name",
-        )
+        ).with_commands(list_tasks)
     if names.limit:
         return failed(
             name,
@@ -257,9 +258,7 @@ def _no_common_network(names: Names) -> Check:
             "not-attachable",
         )
     source = names.sources[0]
-    return failed(
-        "network",
-        text,
-        f"on {source.node}: swarm network connect {attachable[0]} {source.endpoint.container}",
-        "other-network",
+    command = f"swarm network connect {attachable[0]} {source.endpoint.container}"
+    return failed("network", text, f"on {source.node}: {command}", "other-network").with_commands(
+        command
     )

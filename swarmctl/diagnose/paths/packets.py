@@ -157,6 +157,7 @@ class Ending:
         hop: that place.
         text: a clause that says what happens there.
         fix: the remedy, or that the cause is unknown.
+        commands: the commands in the remedy.
         may_select: the firewall that drops the packet may admit other clients.
     """
 
@@ -164,6 +165,7 @@ class Ending:
     cause: Cause
     text: str
     fix: str = UNKNOWN
+    commands: tuple[str, ...] = ()
     may_select: bool = False
 
     @property
@@ -291,12 +293,14 @@ def _explain_drop(last: Seen, text: str) -> Ending:
 def _explain_routing(last: Seen, end: str) -> Ending:
     hop, sighting = last
     interface = sighting.arrived_on
+    commands: tuple[str, ...] = ()
     if sighting.routing_fault == RoutingFault.FORWARDING_OFF:
         text = f"{end}, which does not forward packets from {interface}"
         setting = f"net/ipv4/conf/{interface}/forwarding"
         if ":" in sighting.source:
             setting = "net/ipv6/conf/all/forwarding"
-        fix = f"run {hop.within}: sysctl -w {setting}=1"
+        command = f"sysctl -w {setting}=1"
+        fix, commands = f"run {hop.within}: {command}", (command,)
     elif sighting.routing_fault == RoutingFault.REVERSE_PATH:
         text = f"{end}, whose reverse path filter drops them on {interface}"
         fix = f"{_routing_fix(hop)}, so that the path back leads through {interface}"
@@ -305,7 +309,7 @@ def _explain_routing(last: Seen, end: str) -> Ending:
         fix = _routing_fix(hop)
     else:
         return Ending(hop=hop, cause=Cause.UNKNOWN, text=f"{end}, which does not route them")
-    return Ending(hop=hop, cause=Cause.ROUTING, text=text, fix=fix)
+    return Ending(hop=hop, cause=Cause.ROUTING, text=text, fix=fix, commands=commands)
 
 
 def _routing_fix(hop: Hop) -> str:

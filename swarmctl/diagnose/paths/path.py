@@ -11,7 +11,7 @@ from typing import Final
 
 from swarm.reports.facts import ConnectionFacts, PathFacts, PolicyFacts, ProbeFacts
 from swarm.util.ip import MAX_CONTROL_PACKET
-from swarmctl.diagnose.check import Check, Status, failed, passed, unknown, warning
+from swarmctl.diagnose.check import START_DAEMON, Check, Status, failed, passed, unknown, warning
 from swarmctl.diagnose.paths.avoidance import judge_avoidance
 from swarmctl.diagnose.paths.encryption import judge_encrypted_path
 from swarmctl.diagnose.paths.listeners import find_refusal, is_behind, listed_ports
@@ -121,10 +121,9 @@ def _judge_agent(path: Path, node: str) -> Iterator[Check]:
         yield failed(
             "agent",
             f"{node}: {path.errors[node]}",
-            f"on {node}: systemctl start swarm. Containers keep running meanwhile, but receive no "
-            "updates",
+            f"on {node}: {START_DAEMON}. Containers keep running meanwhile, but receive no updates",
             "agent",
-        )
+        ).with_commands(START_DAEMON)
 
 
 # One node
@@ -296,14 +295,14 @@ def judge_probe(node: str, peer: str, probe: ProbeFacts) -> Iterator[Check]:
             "mtu",
         )
     if not probe.checksum_offload:
+        command = "ethtool -K DEVICE tx-checksum-ip-generic off"
         yield problem(
             "underlay",
             f"the network card of {node} writes bad checksums into packets inside the tunnel to "
             f"{peer}",
-            f"{advice}. To repair it, update the driver, or disable offloading: "
-            "ethtool -K DEVICE tx-checksum-ip-generic off",
+            f"{advice}. To repair it, update the driver, or disable offloading: {command}",
             "checksum",
-        )
+        ).with_commands(command)
 
 
 def judge_drops(node: str, peer: str, probe: ProbeFacts) -> Check:
@@ -362,14 +361,15 @@ def _judge_rejection(node: str, peer: str, probe: ProbeFacts) -> Check:
     else:
         address = senders if len(probe.rejected_senders) == 1 else "ADDRESS"
         host, condition = peer, f"that address belongs to {peer} alone"
+    command = f"swarm node set-address --data-path-addr {address}"
     return failed(
         "underlay",
         f"{node} gets no VXLAN packets from {peer} at {probe.vtep}, and rejects those from"
         f" {senders}, which is no member's address",
         f"if {condition}, open TCP 7946 on all addresses of both nodes, or run on {host}:"
-        f" swarm node set-address --data-path-addr {address}",
+        f" {command}",
         "blocked",
-    )
+    ).with_commands(command)
 
 
 # The target

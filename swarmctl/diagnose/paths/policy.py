@@ -29,10 +29,10 @@ def judge_policy(facts: PolicyFacts, network: str, port: int) -> Check:
             f"this task may reach itself, but network {network} {verb} other replicas and"
             f" one-off tasks of {facts.server}: {text}"
         )
-        return warning("policy", text, fix, "policy")
+        return warning("policy", text, fix, "policy").verbatim()
     if facts.mode == Mode.ENFORCE:
-        return failed("policy", f"refused by network {network}: {text}", fix, "policy")
-    return warning("policy", f"only audited by network {network}: {text}", fix, "policy")
+        return failed("policy", f"refused by network {network}: {text}", fix, "policy").verbatim()
+    return warning("policy", f"only audited by network {network}: {text}", fix, "policy").verbatim()
 
 
 def judge_outbound(facts: PolicyFacts, address: str, port: int, name: str = "") -> Check:
@@ -46,8 +46,9 @@ def judge_outbound(facts: PolicyFacts, address: str, port: int, name: str = "") 
     by_name = is_host_name(name) and can_be_named(ip_address(address))
     destination = name if by_name else address
     rule = f"{port or 'icmp'} to {destination}"
+    command = f"swarm service update --outbound-add '{rule}' {facts.client}"
     if facts.is_service:
-        fix = f"swarm service update --outbound-add '{rule}' {facts.client}"
+        fix = command
     else:
         fix = f"start the container with '{rule}' in its label overswarm.outbound"
     text = f"refused: no outbound rule of {facts.client} allows {rule} ({_listed(facts)})"
@@ -55,7 +56,7 @@ def judge_outbound(facts: PolicyFacts, address: str, port: int, name: str = "") 
         text += "; a host name allows only remote addresses from DNS answers that have not expired"
     if not port:
         fix = f"name a port with --port, or: {fix}"
-    return failed("policy", text, fix, "policy")
+    return failed("policy", text, fix, "policy").with_commands(command)
 
 
 def judge_ingress(facts: PolicyFacts, address: str, tried: ConnectionFacts | None) -> Check:

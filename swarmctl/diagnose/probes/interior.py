@@ -10,7 +10,7 @@ from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.paths.packets import UNKNOWN
 from swarmctl.diagnose.probes.model import Result, Subject, SurveyedTask, Topic, untested
 from swarmctl.diagnose.probes.outbound import judge_route
-from swarmctl.diagnose.probes.servers import NOT_ACCEPTING, judge_loopback
+from swarmctl.diagnose.probes.servers import NOT_ACCEPTING, judge_loopback, replacement_command
 
 
 def judge_task(task: SurveyedTask) -> Iterator[Result]:
@@ -40,19 +40,23 @@ def _judge_backend(task: SurveyedTask) -> Iterator[Result]:
     states = {it.endpoint.network: it.state for it in facts.endpoints}
     withdrawn = [name for name, state in states.items() if state == BackendState.WITHDRAWN]
     if lost := [*facts.missing_networks, *withdrawn]:
+        command = replacement_command(facts.service)
         yield replace(
             result,
             status=Status.FAILED,
             text=f"running, but not a backend on network {', '.join(lost)}: {{}}",
-            fix=f"{UNKNOWN}; 'swarm service update --force {facts.service}' replaces the task",
+            fix=f"{UNKNOWN}; '{command}' replaces the task",
+            commands=(command,),
             fault="no-backend",
         )
     elif BackendState.STARTING in states.values():
+        command = f"swarm service logs {facts.service}"
         yield replace(
             result,
             status=Status.WARNING,
             text="restarted, and not a backend again yet: {}",
-            fix=f"if this lasts, read 'swarm service logs {facts.service}'",
+            fix=f"if this lasts, read '{command}'",
+            commands=(command,),
             fault="no-backend",
         )
     else:
@@ -63,11 +67,13 @@ def _judge_processes(task: SurveyedTask) -> Iterator[Result]:
     result = replace(_result(task, Topic.TASKS, "process"), fault=NOT_ACCEPTING)
     facts = task.facts
     if facts.is_paused:
+        command = f"docker unpause {facts.container_id[:12]}"
         yield replace(
             result,
             status=Status.FAILED,
             text="paused, but still counted as running: {}",
-            fix=f"run on {task.node.name}: docker unpause {facts.container_id[:12]}",
+            fix=f"run on {task.node.name}: {command}",
+            commands=(command,),
         )
     elif facts.stopped_servers:
         yield replace(

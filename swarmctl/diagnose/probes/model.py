@@ -165,6 +165,7 @@ class Result:
     Attributes:
         title: the affected task, port or service. Results that differ only in this are merged.
         text: a sentence, in which ``{}`` stands for the titles.
+        commands: the commands in ``fix``.
         is_ping: the test has passed with a ping, which says nothing about a server.
         closed_port: a node's ID, and a TCP port that its firewall closes to all other machines.
     """
@@ -174,6 +175,7 @@ class Result:
     title: str = ""
     text: str = ""
     fix: str = ""
+    commands: tuple[str, ...] = ()
     fault: str = ""
     is_ping: bool = False
     closed_port: tuple[str, int] | None = None

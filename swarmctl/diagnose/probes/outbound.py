@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarm.reports.facts import DefaultRouteFacts, WayOut
 from swarm.reports.packets import GatewayState, Hook, RoutingFault, Sighting, UplinkFacts
@@ -22,6 +22,7 @@ from swarmctl.diagnose.probes.model import (
     Topic,
     untested,
 )
+from swarmctl.diagnose.probes.servers import replacement_command
 
 _UNTESTED_PATHS: Final[dict[str, str]] = {
     WayOut.OWN_ROUTE: "it leads through a VPN, a gateway or a node-local network",
@@ -45,12 +46,10 @@ def judge_route(task: SurveyedTask) -> Iterator[Result]:
     if facts.way_out in _UNTESTED_PATHS:
         yield untested(subject, "the outbound path of {}", _UNTESTED_PATHS[facts.way_out])
     elif facts.way_out == WayOut.NO_ROUTE:
-        fix = (
-            "unless the task removes it on purpose, replace the task with"
-            f" 'swarm service update --force {facts.service}'"
-        )
+        command = replacement_command(facts.service)
+        fix = f"unless the task removes it on purpose, replace the task with '{command}'"
         status = Status.WARNING if facts.may_route else Status.FAILED
-        yield _problem(subject, task, "there is no usable default route", fix, status)
+        yield _problem(subject, task, "there is no usable default route", fix, status, command)
 
 
 def judge_host(probe: Probe, outcome: Outcome) -> Result | None:
@@ -141,24 +140,33 @@ def judge_default_route(node: SurveyedNode) -> Result:
     return Result(subject=subject, status=Status.OK, title=node.name)
 
 
-def _missing_route(host: str) -> tuple[str, str, Status]:
+class _GatewayProblem(NamedTuple):
+    text: str
+    fix: str
+    status: Status
+    command: str = ""
+
+
+def _missing_route(host: str) -> _GatewayProblem:
     fix = (
         f"unless {host} is isolated on purpose, give it a default route;"
         " see 'ip rule' and 'ip route show table all' there"
     )
-    return f"{host} has no route to outside addresses", fix, Status.WARNING
+    return _GatewayProblem(f"{host} has no route to outside addresses", fix, Status.WARNING)
 
 
-def _gateway_problem(host: str, route: DefaultRouteFacts) -> tuple[str, str, Status] | None:
-    """Return the text, the remedy and the status if a gateway does not work."""
+def _gateway_problem(host: str, route: DefaultRouteFacts) -> _GatewayProblem | None:
+    """Return the problem of a gateway that does not work."""
     gateway = f"the gateway {route.gateway} of {host}"
     if route.gateway_state == GatewayState.SILENT:
         fix = f"repair the gateway, or correct the default route of {host}"
-        return f"{gateway} does not answer ARP requests on {route.interface}", fix, Status.FAILED
+        text = f"{gateway} does not answer ARP requests on {route.interface}"
+        return _GatewayProblem(text, fix, Status.FAILED)
     if route.gateway_state == GatewayState.MISADDRESSED:
         text = f"{gateway} answers with another MAC address than its static neighbour entry has"
         command = f"ip neigh del {route.gateway} dev {route.interface}"
-        return text, f"unless that is intended, run on {host}: {command}", Status.WARNING
+        fix = f"unless that is intended, run on {host}: {command}"
+        return _GatewayProblem(text, fix, Status.WARNING, command)
     return None
 
 
@@ -168,10 +176,17 @@ def _problem(
     text: str,
     fix: str,
     status: Status = Status.WARNING,
+    command: str = "",
 ) -> Result:
     text = f"{{}} cannot reach the outside: {text}"
     return Result(
-        subject=subject, status=status, title=str(affected), text=text, fix=fix, fault="outside"
+        subject=subject,
+        status=status,
+        title=str(affected),
+        text=text,
+        fix=fix,
+        commands=(command,) if command else (),
+        fault="outside",
     )
 
 

@@ -16,7 +16,12 @@ from swarm.reports.facts import QueueFacts
 from swarmctl.diagnose.check import Status
 from swarmctl.diagnose.nodes import Nodes
 from swarmctl.diagnose.probes.model import Result, Subject, Survey, SurveyedTask, Topic, untested
-from swarmctl.diagnose.probes.servers import NOT_ACCEPTING, has_fixed_port, replacement_advice
+from swarmctl.diagnose.probes.servers import (
+    NOT_ACCEPTING,
+    has_fixed_port,
+    replacement_advice,
+    replacement_command,
+)
 from swarmctl.diagnose.probes.survey import take_survey
 
 PATIENCE: Final = 10
@@ -161,5 +166,6 @@ def _stall(watched: _Watched, text: str, *, is_certain: bool) -> Result:
         title=str(watched.task),
         text=f"{text} for {PATIENCE} seconds",
         fix=f"if it hangs, {replacement_advice(watched.task.facts.service)}",
+        commands=(replacement_command(watched.task.facts.service),),
         fault=NOT_ACCEPTING,
     )

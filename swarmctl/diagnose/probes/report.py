@@ -84,7 +84,8 @@ def _check(topic: Topic, group: list[Result]) -> Check:
         named += f" and {len(titles) - MAX_TITLES} more (services: {_services(others)})"
     first = group[0]
     text = first.text.replace("{}", named, 1)
-    return Check(name=topic, status=first.status, text=text, fix=first.fix, fault=first.fault)
+    check = Check(name=topic, status=first.status, text=text, fix=first.fix, fault=first.fault)
+    return check.with_commands(*first.commands)
 
 
 def _services(results: Iterable[Result]) -> str:

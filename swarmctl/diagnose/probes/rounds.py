@@ -292,7 +292,9 @@ class _Tester:
         result = verdicts.judge(probe, outcome, ending)
         if result.status is Status.FAILED and (cause := self._find_cause(probe, outcome, ending)):
             text = f"{result.text}; {cause.text}"
-            return replace(result, text=text, fix=cause.fix, fault=cause.fault)
+            return replace(
+                result, text=text, fix=cause.fix, commands=cause.commands, fault=cause.fault
+            )
         return result
 
     def _find_cause(self, probe: Probe, outcome: Outcome, ending: Ending) -> Check | None:

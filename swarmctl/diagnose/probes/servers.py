@@ -28,9 +28,13 @@ def port_title(service: str, port: PublishedPortFacts) -> str:
     return f"port {port.published}/{port.protocol} of {service}"
 
 
+def replacement_command(service: str) -> str:
+    return f"swarm service update --force {service}"
+
+
 def replacement_advice(service: str) -> str:
     return (
-        f"'swarm service update --force {service}' replaces the service's tasks; with a health"
+        f"'{replacement_command(service)}' replaces the service's tasks; with a health"
         " check, the swarm does that by itself"
     )
 
@@ -94,6 +98,7 @@ def compare_replicas(tasks: Iterable[SurveyedTask]) -> Iterator[Result]:
                     title=str(task),
                     text=f"other replicas listen on port {listed_ports(lacking)}, but not {{}}",
                     fix=f"if its server has crashed, {replacement_advice(service)}",
+                    commands=(replacement_command(service),),
                     fault="not-listening",
                 )
 

@@ -21,7 +21,11 @@ from swarmctl.diagnose.paths.packets import (
     misrouted_reply,
 )
 from swarmctl.diagnose.probes.model import Probe, Result, Subject, SurveyedTask, Topic, untested
-from swarmctl.diagnose.probes.servers import replacement_advice, serves_no_published_port
+from swarmctl.diagnose.probes.servers import (
+    replacement_advice,
+    replacement_command,
+    serves_no_published_port,
+)
 
 _BETWEEN_NODES: Final = (
     f"{UNKNOWN}. If a firewall between the nodes admits only the swarm's own ports, test the port"
@@ -223,13 +227,15 @@ def judge_ending(subject: Subject, title: str, ending: Ending, task: SurveyedTas
     problem = "{} cannot reach the outside" if is_outbound else "no answer from {}"
     if task is not None and _is_dead(subject, ending, task):
         fix = "unless the server is still starting, correct the port. If it has crashed, "
-        ending = replace(ending, fix=fix + replacement_advice(subject.service))
+        fix += replacement_advice(subject.service)
+        ending = replace(ending, fix=fix, commands=(replacement_command(subject.service),))
     return Result(
         subject=subject,
         status=Status.WARNING if _may_be_intended(subject, ending, task) else Status.FAILED,
         title=title,
         text=f"{problem}: {ending.text}",
         fix=ending.fix,
+        commands=ending.commands,
         fault="outside" if is_outbound else ending.fault,
     )
 

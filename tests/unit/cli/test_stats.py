@@ -88,16 +88,16 @@ def test_figures_have_dockers_units():
 def test_a_node_without_an_answer_is_unknown_and_named():
     nodes = Nodes(
         d1="it runs a Docker engine, which cannot be queried",
-        old="this node does not support this query: update its agent",
+        w2="it has not answered",
     )
-    usage = collect(nodes, [task(1, "old"), task(2, "d1"), task(3, slot_state=None)])
+    usage = collect(nodes, [task(1, "w2"), task(2, "d1"), task(3, slot_state=None)])
     for row in usage.rows[:2]:
         assert {row[field] for field in figures(BUSY)} == {"unknown"}
     assert [row["Restarts"] for row in usage.rows] == ["1", "2", "unknown"]
     assert [bool(row["Error"]) for row in usage.rows] == [True, True, False]
     assert usage.problems == [
         "no figures from d1: it runs a Docker engine, which cannot be queried",
-        "no figures from old: its release cannot measure tasks; upgrade it to 0.13 or later",
+        "no figures from w2: it has not answered",
     ]
 
 

@@ -30,7 +30,7 @@ def test_a_missing_program_is_a_warning_that_names_the_command_and_the_package(t
         (tmp_path / name).touch(0o755)
     (check,) = check_programs(str(tmp_path))
     text = "'swarm process run' does not work without tini-static"
-    assert check == note("programs", text, how_to_install("tini-static"))
+    assert check == note("programs", text, how_to_install("tini-static")).verbatim()
     (tmp_path / "tini-static").touch(0o755)
     text = "conmon, crun, tini-static, ip are installed"
     assert check_programs(str(tmp_path)) == [passed("programs", text)]

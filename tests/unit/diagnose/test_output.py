@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import json
+from dataclasses import asdict, replace
 
 import click
 import pytest
 
-from swarmctl.diagnose.check import NO_ACCESS, failed, note, passed, unknown, warning
-from swarmctl.diagnose.output import print_report
-from swarmctl.diagnose.wrapping import MIN_WIDTH, wrap
+from swarm.reports.facts import Facts, HostCheck, NodeFacts
+from swarm.reports.problems import Problem
+from swarmctl.diagnose.check import NO_ACCESS, Check, failed, note, passed, unknown, warning
+from swarmctl.diagnose.health.cluster import judge_cluster
+from swarmctl.diagnose.health.cluster_facts import ClusterFacts
+from swarmctl.diagnose.health.other_hosts import judge_other_hosts
+from swarmctl.diagnose.nodes import Answer
+from swarmctl.diagnose.output import as_json, print_fix, print_report
+from swarmctl.text import printable
 
 FINE = passed("clock", "fine")
 
@@ -77,23 +84,79 @@ def test_output_is_wrapped_only_on_a_terminal(printed, monkeypatch) -> None:
     assert lines[-1].startswith(" " * 14 + "cure")
 
 
+@pytest.fixture
+def on_terminal(capsys, monkeypatch):
+    """Return the lines of a check's remedy on a terminal with 40 columns."""
+
+    def lines(check):
+        monkeypatch.setenv("COLUMNS", "40")
+        monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+        print_fix(check)
+        return click.unstyle(capsys.readouterr().out).splitlines()
+
+    return lines
+
+
+REMOVE = "swarm node rm a-node-with-a-rather-long-name"
+ALLOW = "swarm service update --allow-add '80 from (a|b)' shop_db"
+
+
 @pytest.mark.parametrize(
-    ("before", "command", "after"),
+    ("fix", "commands", "lines"),
     [
-        ("", "swarm service update --allow-add '80 from a' shop_db", ""),
-        ("the nodes' rules are wrong, so on w1: ", "nft 'add rule a b; add rule a c' -e", ""),
-        ("enable the EPEL repository, then ", "dnf install conmon crun tini-static more", ""),
-        ("if the host's clock works, run ", "'swarm node demote m2 && swarm node rm m2',", " ok"),
-        ("run ", "'swarm service update --allow-add '80 from a' shop_db'", " and wait for it"),
-        ("see ", "('docker system df' shows", " their sizes)"),
-        ("the rule ", "'iifname x jump: ip saddr 192.0.2.1 drop'", " in a table drops them all"),
+        (ALLOW, [ALLOW], [ALLOW]),
+        (f"on w1: {ALLOW}", [ALLOW], ["on w1:", f"  {ALLOW}"]),
+        (
+            f"if the nodes' clocks work and it will not return, run '{REMOVE}', and wait",
+            [REMOVE],
+            ["if the nodes' clocks work and it", "will not return, run", f"  {REMOVE}", "and wait"],
+        ),
+        (
+            f"run '{REMOVE} && {ALLOW}' or '{REMOVE}'",
+            [REMOVE, f"{REMOVE} && {ALLOW}"],
+            ["run", f"  {REMOVE} && {ALLOW}", "or", f"  {REMOVE}"],
+        ),
+        ("run: echo \x1b[2J", ["echo \x1b[2J"], ["run:", "  " + printable("echo \x1b[2J")]),
+        ("no command", ["", REMOVE], ["no command"]),
+        ("use --opt=" + "long-" * 9, [], ["use", "--opt=" + "long-" * 9]),
     ],
 )
-def test_commands_stay_whole(before: str, command: str, after: str) -> None:
-    text = before + command + after + " so be it" * 9 * bool(after)
-    for width in range(1, 90):
-        lines = wrap(text, 0, width).splitlines()
-        assert " ".join(lines) == text
-        whole = command.removesuffix(" shows")
-        assert any(whole in line for line in lines)
-        assert all(len(line) <= max(width, MIN_WIDTH) or line == whole for line in lines)
+def test_each_command_gets_one_line(on_terminal, fix, commands, lines) -> None:
+    first, *others = lines
+    check = failed("nodes", "down", fix).with_commands(*commands)
+    assert on_terminal(check) == [f"Fix: {first}", *(f"     {line}" for line in others)]
+
+
+def test_a_pipe_and_json_get_the_remedy_with_its_commands(printed) -> None:
+    fix = f"run '{REMOVE}' now"
+    check = warning("nodes", "down", fix).cured_by(REMOVE)
+    assert check.commands == (REMOVE,)
+    assert f"         Fix: {fix}" in printed(check)
+    assert as_json(check) == {
+        "Name": "nodes",
+        "Status": "warning",
+        "Text": "down",
+        "Fix": fix,
+        "Command": REMOVE,
+    }
+
+
+def test_the_remedy_of_an_agent_is_not_wrapped(on_terminal) -> None:
+    remedy = f"if that is not intended, run {ALLOW}"
+    facts = NodeFacts(problems=(Problem(text="refused", remedy=remedy),))
+    checks = judge_cluster(ClusterFacts(answers={"w1": facts}, now=0))
+    (check,) = (check for check in checks if check.name == "host")
+    assert on_terminal(check) == [f"Fix: {remedy}"]
+
+    found = Facts(host_checks=(HostCheck(name="firewall", status="warning", fix=remedy),))
+    (check,) = judge_other_hosts([Answer(node_id="w1", node="w1", facts=found)])
+    assert on_terminal(check) == [f"Fix: on w1: {remedy}"]
+
+
+def test_commands_cross_ssh(on_terminal) -> None:
+    check = failed("nodes", "down", f"run '{REMOVE}'").with_commands(REMOVE)
+    sent = json.loads(json.dumps(asdict(check)))
+    assert Check.from_fields(sent) == check
+    # Compatibility with 0.13: its servers send no commands.
+    del sent["commands"]
+    assert on_terminal(Check.from_fields(sent)) == [f"Fix: {check.fix}"]

@@ -206,7 +206,7 @@ def test_a_service_is_shown_the_other_faults_of_its_tunnels(fault):
     assert on_worker == replace(check, status=Status.WARNING)
 
 
-def test_paths_between_earlier_releases_are_marked_as_not_measured():
+def test_paths_without_counted_probes_are_marked_as_not_measured():
     facts = replace(FACTS, probes={("a", "b"): probe(0)})
     for checks in (judge_cluster(facts), judge_paths_of(facts, "db")):
         assert [check.status for check in checks if check.name == "loss"] == [Status.UNKNOWN]
