@@ -42,6 +42,7 @@ from swarm.net.grpc_errors import explain
 from swarm.process.daemon_socket import DaemonUnreachableError as DaemonUnreachableError  # noqa: PLC0414
 from swarm.process.daemon_socket import socket_path, why_unreachable
 from swarm.process.user import user_name
+from swarm.release import require_compatible
 
 CALL_TIMEOUT: Final = 30.0
 """Default timeout of unary calls, in seconds."""
@@ -187,7 +188,27 @@ def translate_error(error: Any, path: str) -> errors.SwarmError:
     # gRPC reports UNAVAILABLE both if the daemon is down and if it cannot reach a manager.
     if code is grpc.StatusCode.UNAVAILABLE and (reason := why_unreachable(path)):
         return reason
+    if code is grpc.StatusCode.UNIMPLEMENTED and (reason := _why_unsupported(path)):
+        return reason
     exit_code = dict(error.trailing_metadata() or ()).get(EXIT_CODE_KEY)
     if exit_code is not None:
         return CommandNotStartedError(details, int(exit_code))
     return errors.error_of(code.name, details)
+
+
+def require_supported(info: local_pb2.InfoResponse) -> None:
+    """Raise PreconditionError unless this client works with the daemon's release."""
+    require_compatible("this host's daemon", info.version)
+
+
+def _why_unsupported(path: str) -> errors.SwarmError | None:
+    """Ask a daemon that does not know a call for its release. Other calls do not pay for this."""
+    try:
+        with grpc.insecure_channel(f"unix:{path}", options=grpc_options.client()) as channel:
+            info = LocalStub(channel).Info(local_pb2.InfoRequest(), timeout=CALL_TIMEOUT)
+        require_supported(info)
+    except grpc.RpcError:  # The first error says more.
+        return None
+    except errors.PreconditionError as error:
+        return error
+    return None

@@ -10,7 +10,7 @@ from typing import Any, Final
 from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1 import local_pb2
-from swarm.client import Client
+from swarm.client import Client, require_supported
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import PreconditionError, SwarmError
 from swarm.model import Node
@@ -56,11 +56,12 @@ class Nodes:
         limit: the reason why only this node can be queried, or empty if all can.
 
     Raises:
-        PreconditionError: this host is not part of a swarm.
+        PreconditionError: this host is not part of a swarm, or its daemon is too old.
     """
 
     def __init__(self, client: Client) -> None:
         info = client.info()
+        require_supported(info)  # An older daemon would leave out facts without an error.
         if info.lifecycle == local_pb2.NODE_LIFECYCLE_INACTIVE:
             raise PreconditionError(
                 info.error or "this host is not part of a swarm: run 'swarm init' or 'swarm join'"

@@ -45,6 +45,7 @@ from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import SwarmError
 from swarm.features import FEATURES_LABEL, Feature
 from swarm.linux.netns import NetnsDirectory, in_netns, in_new_netns, own_netns
+from swarm.release import VERSION
 from swarm.reports.facts import NodeFacts, Question
 from swarm.settings.policy import ALLOW, MODE, OUTBOUND
 from swarm.util.disk import DiskQueue
@@ -403,7 +404,7 @@ class CombinedCluster:
     def info(self) -> local_pb2.InfoResponse:
         active = local_pb2.NODE_LIFECYCLE_ACTIVE
         return local_pb2.InfoResponse(
-            node_id="host1", hostname="host1", manager=True, lifecycle=active
+            node_id="host1", hostname="host1", manager=True, lifecycle=active, version=VERSION
         )
 
     def nodes(self) -> list[model.Node]:

@@ -8,6 +8,7 @@ import pytest
 from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1 import local_pb2
+from swarm.release import VERSION
 from swarm.reports.facts import (
     ClientFacts,
     EndpointFacts,
@@ -27,7 +28,7 @@ ENDPOINT = EndpointFacts(endpoint_id="e", addresses=("10.0.1.2",), vtep="192.0.2
 
 def receive(facts, *, manager=True):
     info = local_pb2.InfoResponse(
-        lifecycle=local_pb2.NODE_LIFECYCLE_ACTIVE, node_id="n", manager=manager
+        lifecycle=local_pb2.NODE_LIFECYCLE_ACTIVE, node_id="n", manager=manager, version=VERSION
     )
     message = codec.encode(facts)
     client = SimpleNamespace(
