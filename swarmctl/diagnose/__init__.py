@@ -14,5 +14,5 @@ result, and then read the module of one command:
   containers, which run ``echo``.
 
 ``nodes`` sends the queries, ``validation`` checks the answers, and ``output`` prints the results.
-``wrapping`` breaks long lines. See also ``docs/operations/troubleshoot.md``.
+See also ``docs/operations/troubleshoot.md``.
 """

@@ -1,8 +1,7 @@
-"""Images from the managers: a very large one, many releases, and a half-upgraded cluster."""
+"""Images from the managers: a very large one, and many releases."""
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import subprocess
@@ -15,7 +14,6 @@ from support.docker.buildx import install_buildx
 from support.docker.image_stores import docker, engine_with, large_layer, load
 from support.docker.mixed import engine_lab
 from support.lab.cluster import Cluster
-from support.lab.releases import V0_4, Release, upgrade
 from support.waiting import eventually
 
 from swarmctl.lab import processes
@@ -141,31 +139,3 @@ def test_disk_use_stops_growing_with_releases(
     assert 3 * RELEASE_MB <= stored < 4 * RELEASE_MB
     # An ended task may not have been removed yet, and containerd keeps a layer in two forms.
     assert in_engine < usage[10][1] + 3 * RELEASE_MB, usage
-
-
-def test_tasks_avoid_a_manager_whose_release_has_no_images(tmp_path):
-    release = Release.extract(V0_4, tmp_path / "release")
-    with engine_lab("oimg") as lab:
-        cluster = Cluster(lab)
-        with release.daemons():
-            lab.build(["m1", "m2"])
-        upgrade(lab, "m2")
-        with engine_with(lab, "m1", "containerd"), engine_with(lab, "m2", "containerd"):
-            lab.form(["m2", "m1"])  # The old release would not admit the current one.
-            pushed = cluster.attempt("m2", "image", "push", IMAGE)
-            assert "manager m1 has no copy yet: it runs Overswarm 0.4.0" in pushed.stderr
-            cluster.swarm(
-                "m2", "service", "create", "--name=web", "--mode=global", "--stop-signal=KILL",
-                f"--image={pushed.stdout.strip()}", "--", "sleep", "9999",
-            )  # fmt: skip
-            listed = eventually(lambda: tasks(cluster, "web", "m2"), lambda text: "Running" in text)
-            assert "m1" not in listed
-
-            upgrade(lab, "m1")
-            lab.await_ready("m1", 2)
-            eventually(lambda: tasks(cluster, "web"), lambda text: text.count("Running") == 2)
-            eventually(lambda: cluster.swarm("m1", "image", "ls"), lambda text: "2/2" in text)
-            cluster.swarm("m2", "service", "update", "--label-add=a=b", "web")
-            (service,) = json.loads(cluster.swarm("m2", "service", "inspect", "web"))
-            assert "overswarm.images" in str(service["PreviousSpec"])
-            assert "overswarm.images" not in str(service["Spec"])

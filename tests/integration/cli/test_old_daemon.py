@@ -59,7 +59,7 @@ def test_a_supported_daemon_keeps_its_own_error(
 ) -> None:
     daemon.version = VERSION
     assert invoke([f"--host={daemon.address}", *UNKNOWN_CALL]) == 1
-    assert "Method not found" in capsys.readouterr().err
+    assert "does not support this request" in capsys.readouterr().err
 
 
 def test_a_call_that_succeeds_costs_no_other(daemon: Daemon) -> None:

@@ -317,6 +317,20 @@ async def test_a_rollout_is_reported_through_the_docker_api(swarm: Any, api: Non
         await asyncio.to_thread(read_rollout, client, service_id)
 
 
+async def test_an_update_drops_a_stored_architecture_constraint(swarm: Any, api: None) -> None:
+    client = Api(f"unix://{swarm.run_dir / MANAGER_SOCKET}")
+    constraints = ["engine.labels.overswarm.images==amd64", "node.id==none"]
+    task = {"ContainerSpec": {"Image": "app"}, "Placement": {"Constraints": constraints}}
+    spec = {"Name": "web", "TaskTemplate": task}
+    service_id = (await asyncio.to_thread(client.call, "POST", "/services/create", spec))["ID"]
+    stored = swarm.view.services.require(service_id)
+    assert list(stored.spec.task.placement.constraints) == constraints
+    update = path("services", "web", "update", version=stored.meta.version.index)
+    await asyncio.to_thread(client.call, "POST", update, spec)
+    placement = swarm.view.services.require(service_id).spec.task.placement
+    assert list(placement.constraints) == ["node.id==none"]
+
+
 @pytest.mark.long
 async def test_a_command_keeps_its_settings_through_updates(swarm: Any, cli: Cli) -> None:
     mount = "type=bind,src=/srv,dst=/data,ro"
