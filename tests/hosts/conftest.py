@@ -54,14 +54,23 @@ def package(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def last_package(tmp_path_factory):
-    """The .deb of the last release. It is cached outside the checkout."""
+def package_of(tmp_path_factory):
+    """A function that returns the .deb of a release's commit, cached outside the checkout."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "overswarm"
-    cached = cache / f"release-{LAST[:8]}.deb"
-    if not cached.exists():
-        built = build(LAST, tmp_path_factory.mktemp("release"))
-        Path(shutil.move(built, f"{cached}.{os.getpid()}")).rename(cached)
-    return cached
+
+    def get(commit):
+        cached = cache / f"release-{commit[:8]}.deb"
+        if not cached.exists():
+            built = build(commit, tmp_path_factory.mktemp("release"))
+            Path(shutil.move(built, f"{cached}.{os.getpid()}")).rename(cached)
+        return cached
+
+    return get
+
+
+@pytest.fixture(scope="session")
+def last_package(package_of):
+    return package_of(LAST)
 
 
 @pytest.fixture(scope="session")

@@ -133,6 +133,7 @@ def test_a_package_is_installed_upgraded_and_removed(kind, package, host):
         if kind is DEB:  # all formats have the same files
             assert_documented(host)
 
+        refuse_an_old_release(host, kind)
         upgrade_under_traffic(host, kind)
         if kind is DEB:
             end_a_crash_loop(host)
@@ -171,6 +172,18 @@ def assert_documented(host):
     assert re.search(r"(?m)^openssl +\d\S+ +conda-forge +Apache-2\.0", bundled)
     assert re.search(r"(?m)^libbpf1 +\d\S+ +Debian +LGPL", bundled)
     host.run("cd /usr/lib/overswarm/share/licenses && ls libbpf1/copyright libelf1/LGPL-3")
+
+
+def refuse_an_old_release(host, kind):
+    """The package changes nothing if the run directory records a release that is too old."""
+    installed = f"{DAEMON}; stat -c %i /usr/lib/overswarm/bin/swarm; {CONTAINERS}"
+    before, record = host.run(installed), host.run("cat /run/swarm/daemon.lock")
+    host.run("printf '1 0.1.0' > /run/swarm/daemon.lock")
+    refused = host.attempt(kind.upgrade)
+    host.run("cat > /run/swarm/daemon.lock", record.encode())
+    assert refused.returncode
+    assert "error: a release before" in refused.stdout
+    assert host.run(installed) == before
 
 
 def upgrade_under_traffic(host, kind):
