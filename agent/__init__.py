@@ -1,6 +1,7 @@
 """The agent: the process on every node that connects its containers to the cluster's networks.
 
 - ``daemon`` starts everything, and is the place to start reading. ``config`` reads its options.
+- ``upgrade_check`` refuses what too old a release has left running. The packages run it, too.
 - ``lifecycle`` supervises the daemon's subprocesses and asyncio tasks, and detects a crash loop.
 - ``api`` serves the local API for the command line, and ``metrics`` serves Prometheus metrics.
 - ``member`` manages this node's cluster membership, and ``session`` its connection to a manager.

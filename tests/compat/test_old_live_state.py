@@ -45,9 +45,9 @@ def lab():
         yield lab
 
 
-def package_refusal(lab, host: str) -> str:
+def package_refusal(lab, host: str, run_dir: Path | None = None) -> str:
     """Run a package's check, and return its error."""
-    run_dir, state_dir = lab.state.run_dir(host), lab.state.state_dir(host)
+    run_dir, state_dir = run_dir or lab.state.run_dir(host), lab.state.state_dir(host)
     config = run_dir.with_name("checked.toml")
     config.write_text(f'run-dir = "{run_dir}"\nstate-dir = "{state_dir}"\n')
     result = lab.run(host, sys.executable, "-I", upgrade_check.__file__, VERSION, str(config))
@@ -177,7 +177,7 @@ def test_what_0_13_has_kept_of_an_older_release_is_refused(commit, found, previo
 
 
 @pytest.mark.release
-def test_0_13_passes_with_its_own_objects_but_not_with_the_old_ipsec_table(previous, lab):
+def test_0_13_passes_with_its_own_objects_but_not_with_the_old_ipsec_table(previous, lab, tmp_path):
     with previous.daemons():
         lab.build(["m1"])
     lab.run("m1", "sysctl", "net.ipv4.ip_forward=0").check_returncode()
@@ -188,6 +188,7 @@ def test_0_13_passes_with_its_own_objects_but_not_with_the_old_ipsec_table(previ
     stop(lab, "m1")
     lab.run("m1", "nft", "add table inet overswarm-ipsec").check_returncode()
     assert "'inet overswarm-ipsec'" in daemon_refusal(lab, "m1")
+    assert package_refusal(lab, "m1", tmp_path / "empty") == ""  # as from a saved ruleset at boot
     lab.run("m1", "nft", "delete table inet overswarm-ipsec").check_returncode()
     lab.start("m1")
     assert Cluster(lab).eventually_fetches("m1", "blue", "http://box:8000/hostname")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -150,3 +151,16 @@ def test_a_leftover_under_0_13_is_refused(files, found, tmp_path):
 )
 def test_what_0_13_itself_leaves_passes(files, tmp_path):
     assert refusal(tmp_path, UNDER_0_13 | files) == ""
+
+
+def test_secrets_in_shared_memory_count_unless_another_user_owns_them(tmp_path, monkeypatch):
+    secrets = Path("/dev/shm", "-".join((tmp_path / "run").parts[1:]))
+    secrets.mkdir()
+    try:
+        assert refusal(tmp_path, UNDER_0_13) == ""
+        (secrets / "task").mkdir()
+        assert f"secrets of 0.3 or earlier in {secrets}" in refusal(tmp_path, {})
+        monkeypatch.setattr(os, "geteuid", lambda: secrets.stat().st_uid + 1)
+        assert refusal(tmp_path, {}) == ""
+    finally:
+        shutil.rmtree(secrets)
