@@ -37,7 +37,8 @@ from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.engines.detect import DOCKER, PODMAN
 from agent.keeper.keeper import SocketKeeper
-from agent.keeper.kept_socket import EspSockets
+from agent.keeper.kept_socket import KeptSocket
+from agent.keeper.protocol import ESP
 from agent.lifecycle.crashes import (
     LOOP_RUNS,
     Crashes,
@@ -152,10 +153,8 @@ async def serve(
     dns = parts.dns(NameTable(clock=time.monotonic), rng=random.SystemRandom(), keeper=keeper)
     runtime = parts.runtime(run_dir, shared=tuple(map(str, options.share)))
     settings = replace(options, state_dir=state_dir, run_dir=run_dir, engine=engine)
-    esp_sockets = EspSockets(keeper, run_dir)
-    member = parts.member(
-        settings, dns=dns, runtime=runtime, keeper=keeper, esp_sockets=esp_sockets
-    )
+    esp_socket = KeptSocket(keeper, ESP, run_dir)
+    member = parts.member(settings, dns=dns, runtime=runtime, keeper=keeper, esp_socket=esp_socket)
     if before_stop is not None:
         before_stop.push_async_callback(member.announce_restart)
     containers = Containers(runtime, member)
@@ -193,7 +192,7 @@ async def serve(
         else:
             redirect.undo()
         probation = group.create_task(_probation(crashes, docker, member))
-        esp_sockets.take_over()
+        esp_socket.take_over()
         group.create_task(keeper.run())
         group.create_task(dns.run())
         answer_queries = partial(parts.answer_queries, service.answers)

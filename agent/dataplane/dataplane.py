@@ -33,7 +33,7 @@ from agent.dataplane.plan.objects import Sysctl
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.repair import Events, Repairs
 from agent.dataplane.worker import Worker
-from agent.keeper.kept_socket import EspSockets
+from agent.keeper.kept_socket import KeptSocket
 from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.nft import Table
 from agent.nft.writer import TableWriter
@@ -104,7 +104,7 @@ class Dataplane:
         routes_changed: called in the event loop when the host reaches a subnet that it did not
             reach before.
         problem_changed: called in the event loop when ``problem`` has changed.
-        esp_sockets: keep encrypted networks receiving while no data plane runs.
+        esp_socket: keeps encrypted networks receiving while no data plane runs.
 
     Attributes:
         liveness: knows which other nodes are reachable.
@@ -120,7 +120,7 @@ class Dataplane:
         gone: Callable[[tuple[str, ...]], None],
         routes_changed: Callable[[], None],
         problem_changed: Callable[[], None],
-        esp_sockets: EspSockets | None = None,
+        esp_socket: KeptSocket | None = None,
     ) -> None:
         self._settings = settings
         self._problem_changed = problem_changed
@@ -134,7 +134,7 @@ class Dataplane:
         self.check, self.run_in = self._repairs.check, self._worker.run_in
         self.probe_paths, self.examine_tunnels, self.peers = paths.probe, paths.examine, paths.peers
         self.answering = paths.answering
-        self.key_exchange = KeyExchange(settings, self._worker, esp_sockets)
+        self.key_exchange = KeyExchange(settings, self._worker, esp_socket)
         self.esp_in_udp = settings.esp_in_udp
         self._attach_seconds = 0.0
         self.on_mtu_limit: Callable[[str], None] = lambda _: None

@@ -14,7 +14,7 @@ from agent.dataplane.model import DataplaneSettings
 from agent.dataplane.plan.esp_handshake import Announcement
 from agent.dataplane.reconciler import Reconciler
 from agent.dataplane.worker import Worker
-from agent.keeper.kept_socket import EspSockets
+from agent.keeper.kept_socket import KeptSocket
 from agent.lifecycle.supervision import RetryLoop
 
 RETRY: Final = 1.0
@@ -33,7 +33,7 @@ class KeyExchange:
     """
 
     def __init__(
-        self, settings: DataplaneSettings, worker: Worker, kept: EspSockets | None
+        self, settings: DataplaneSettings, worker: Worker, kept: KeptSocket | None
     ) -> None:
         self._settings = settings
         self._worker = worker
@@ -51,8 +51,8 @@ class KeyExchange:
     async def start(self) -> None:
         """Connect to the worker, and offer it the previous daemon's ESP socket."""
         loop = asyncio.get_running_loop()
-        if self._kept is not None and self._kept.current.socket is not None:
-            self._socket = self._kept.current.socket.dup()
+        if self._kept is not None and self._kept.socket is not None:
+            self._socket = self._kept.socket.dup()
 
         def connect(node: Reconciler) -> None:
             node.encryption.namespace.socket = self._socket
@@ -74,7 +74,7 @@ class KeyExchange:
             self.close()
             self._socket = current
             if self._kept is not None:
-                self._kept.current.keep(current)
+                self._kept.keep(current)
 
     def close(self) -> None:
         """Close the ESP socket. The keeper process's copy stays open."""

@@ -8,7 +8,7 @@ from pathlib import Path
 import structlog
 
 from agent.keeper.keeper import SocketKeeper
-from agent.keeper.protocol import ESP, HOST_ESP, Held
+from agent.keeper.protocol import Held
 
 log = structlog.get_logger(component="keeper")
 
@@ -46,24 +46,3 @@ class KeptSocket:
         self._keeper.hold(self._kind, entries)
         if previous is not None:
             previous.close()
-
-
-class EspSockets:
-    """The sockets that keep encrypted networks receiving while no data plane runs.
-
-    Attributes:
-        current: the one in the IPsec namespace.
-        on_host: an earlier release's, which is needed until its associations have been replaced.
-    """
-
-    def __init__(self, keeper: SocketKeeper, run_dir: Path) -> None:
-        self.current = KeptSocket(keeper, ESP, run_dir)
-        self.on_host = KeptSocket(keeper, HOST_ESP, run_dir)
-
-    def take_over(self) -> None:
-        self.current.take_over()
-        self.on_host.take_over()
-
-    def release(self) -> None:
-        self.current.keep(None)
-        self.on_host.keep(None)

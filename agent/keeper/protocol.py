@@ -24,10 +24,8 @@ API: Final = "api"
 PORT: Final = "port"
 GUARD: Final = "guard"
 ESP: Final = "ipsec"
-HOST_ESP: Final = "esp"
-"""Compatibility with 0.12 and earlier: the kind of their ESP socket, which is on the host."""
 ORDERS: Final = "orders"
-KINDS: Final = (DNS, API, ESP, HOST_ESP, PORT, GUARD, ORDERS)
+KINDS: Final = (DNS, API, ESP, PORT, GUARD, ORDERS)
 QUEUE: Final = "queue"
 """The kind of a socket that has more entries to read. Only keeper processes receive one."""
 READY: Final = "ready"

@@ -13,7 +13,7 @@ import structlog
 from agent.config import Options
 from agent.dns.service import DnsService
 from agent.keeper.keeper import SocketKeeper
-from agent.keeper.kept_socket import EspSockets
+from agent.keeper.kept_socket import KeptSocket
 from agent.keeper.protocol import GUARD, PORT
 from agent.lifecycle.supervision import cancel, supervise
 from agent.member import backup
@@ -69,7 +69,7 @@ class Member:
         dns: DnsService,
         runtime: Runtime,
         keeper: SocketKeeper | None = None,
-        esp_sockets: EspSockets | None = None,
+        esp_socket: KeptSocket | None = None,
         parts: MemberParts = MEMBER_PARTS,
     ) -> None:
         self._parts = parts
@@ -77,7 +77,7 @@ class Member:
         self._dns = dns
         self._runtime = runtime
         self._keeper = keeper
-        self._esp_sockets = esp_sockets
+        self._esp_socket = esp_socket
         self._companions: Sequence[Companion] = ()
         self._running_task: asyncio.Task[None] | None = None
         self.running: RunningMember | None = None
@@ -268,7 +268,7 @@ class Member:
             credentials,
             state_dir=self.state_dir,
             dns=self._dns,
-            esp_sockets=self._esp_sockets,
+            esp_socket=self._esp_socket,
             runtime=self._runtime,
             plugins=self.plugins,
             install=self.role.install,
@@ -299,8 +299,8 @@ class Member:
 
     async def release_host(self) -> None:
         """Give up the sockets, engine networks and DNS names that outlive stopped components."""
-        if self._esp_sockets is not None:
-            self._esp_sockets.release()
+        if self._esp_socket is not None:
+            self._esp_socket.keep(None)
         if self._keeper is not None:
             self._keeper.release(PORT)
             self._keeper.release(GUARD)

@@ -24,7 +24,7 @@ from agent.flows.state import FlowsFile, State
 from agent.gossip import Gossip
 from agent.images.fetcher import ImageFetcher
 from agent.keeper.keeper import SocketKeeper
-from agent.keeper.kept_socket import EspSockets
+from agent.keeper.kept_socket import KeptSocket
 from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.lifecycle.supervision import cancel, supervise
 from agent.linux import privileges
@@ -117,7 +117,7 @@ class RunningMember:
             when ``problem`` changes.
         briefer: prepares the keeper process for stop orders.
         status: the state of the node as a whole.
-        esp_sockets: hold the sockets of encrypted networks between two data planes.
+        esp_socket: holds the socket of encrypted networks between two data planes.
         accepted: on the first run after init or join, resolved once a manager has accepted this
             node and networks and gossip run. Until then every failure is final.
         keeper: holds published ports between two runs.
@@ -141,7 +141,7 @@ class RunningMember:
         changes: Changes,
         briefer: KeeperBriefer,
         status: NodeStatus,
-        esp_sockets: EspSockets | None = None,
+        esp_socket: KeptSocket | None = None,
         accepted: asyncio.Future[None] | None = None,
         keeper: SocketKeeper | None = None,
         parts: MemberParts = MEMBER_PARTS,
@@ -155,7 +155,7 @@ class RunningMember:
         self._dns = dns
         self._keeper = keeper
         self._briefer = briefer
-        self._esp_sockets = esp_sockets
+        self._esp_socket = esp_socket
         self._runtime = runtime
         self._plugins = plugins
         self._accepted = accepted
@@ -566,7 +566,7 @@ class RunningMember:
             gone=self._endpoints_gone,
             routes_changed=self._routes_changed,
             problem_changed=self._changes.notify,
-            esp_sockets=self._esp_sockets,
+            esp_socket=self._esp_socket,
         )
         self._started_dataplane = self._dns.dataplane = dataplane
         group.create_task(dataplane.run())

@@ -79,14 +79,6 @@ class Bundle:
         """The tmpfs that holds every part of the bundle that the container can write to."""
         return self.path / "storage"
 
-    @property
-    def is_confined(self) -> bool:
-        """Whether :meth:`confine` has been applied to the container.
-
-        Compatibility with 0.3 and earlier: their containers are not confined.
-        """
-        return (self.path / "confined").exists()
-
     def create(self) -> None:
         """Create the bundle directory, with a size-limited tmpfs for the container's files.
 
@@ -110,6 +102,8 @@ class Bundle:
         """Make a new container's read-only mounts recursively read-only, or raise HostError."""
         pid = int((self.path / "pid").read_text(encoding="ascii"))
         protect_submounts(pid, read_json(self.path / "config.json")["mounts"])
+        # Compatibility with 0.13: without this file, it and the upgrade check report the container
+        # as unconfined.
         (self.path / "confined").touch()
 
     def remove(self) -> None:

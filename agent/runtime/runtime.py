@@ -131,8 +131,7 @@ class Runtime:
             except (SwarmError, OSError) as error:
                 log.warning("container.unreadable", directory=str(path), error=str(error))
                 continue
-            current = Container(spec=spec, state=State.CREATED, is_confined=bundle.is_confined)
-            container = _Container(bundle, current)
+            container = _Container(bundle, Container(spec=spec, state=State.CREATED))
             if not (path / "created").exists():
                 await self._delete(container)  # the agent died while creating it
                 continue

@@ -125,11 +125,6 @@ class Container:
     """The reason why the command failed to start or was killed, if known."""
     netns_path: str = ""
     """The path of the container's network namespace, or empty once it has been released."""
-    is_confined: bool = True
-    """Whether the container is denied access to the host's devices.
-
-    Compatibility with 0.3 and earlier: this is false for containers that they created.
-    """
 
 
 def validate(spec: ContainerSpec) -> None:

@@ -199,15 +199,6 @@ def memory_dir(run_dir: Path) -> Path:
     return run_dir / "secrets"
 
 
-def legacy_memory_dir(run_dir: Path) -> Path:
-    """Return the former directory for secrets, below ``/dev/shm``.
-
-    Compatibility with 0.3 and earlier: those releases stored secrets here. Do not trust the path,
-    because any user can create it.
-    """
-    return Path("/dev/shm") / str(run_dir).strip("/").replace("/", "-")  # noqa: S108
-
-
 def public_directory(path: Path) -> None:
     """Create a directory and its parents with mode 0755, whatever the umask. Raises OSError."""
     for directory in (*reversed(path.parents), path):
