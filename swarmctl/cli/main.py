@@ -11,9 +11,7 @@ from swarm.errors import InvalidArgumentError, SwarmError
 from swarm.process.daemon_socket import ssh_sessions
 from swarm.process.footprint import GC_THRESHOLDS
 from swarm.ssh.protocol import RUN_AGAIN, SERVER_COMMAND
-from swarmctl.cli.api import Api
 from swarmctl.cli.printing.output import print_error
-from swarmctl.cli.views import VIEWS, VIEWS_OF
 
 
 def main() -> None:
@@ -69,6 +67,10 @@ def _cause_of(error: str) -> str:
 
 def _run_view(*words: str) -> bool:
     """Run a simple command without importing click. Return False if it needs click."""
+    # These load faster here, after main has set the garbage collector's thresholds.
+    from swarmctl.cli.api import Api
+    from swarmctl.cli.views import VIEWS, VIEWS_OF
+
     command = words[:2]
     names = words[2:]
     if names and command in VIEWS_OF and not any(name.startswith("-") for name in names):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -93,6 +92,8 @@ def _show(usage: Usage, options: StatsOptions, *, warned: Sequence[str]) -> None
     if is_live:
         print(_CLEAR, end="")
     if is_default and sys.stdout.isatty() and not options.no_trunc:
+        import shutil  # slow to import
+
         width, height = shutil.get_terminal_size()
         warning_lines = sum(len(f"Warning: {text}") // width + 1 for text in usage.problems)
         print("\n".join(table_lines(rows, width, height - warning_lines - 1 if is_live else None)))
