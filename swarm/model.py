@@ -275,16 +275,10 @@ class NodeLease:
     """A stop lease: the time for which the managers wait for a stopped daemon.
 
     A node that is down has one for as long as its keeper answers and its tasks may still run.
-
-    Attributes:
-        stopping, staying: empty. Compatibility with 0.7: it lists the tasks that the node stops at
-            the end of the lease, and those that it keeps.
     """
 
     duration: int | None = None
     ends_at: int | None = None
-    stopping: Mapping[str, int] = field(default_factory=dict)
-    staying: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -408,7 +402,7 @@ class UpdateStatus:
     completed_at: int | None = None
     message: str = ""
     rebalance: bool = False
-    """The update only moves tasks. Managers of earlier releases drop this field."""
+    """The update only moves tasks."""
     restart: bool = False
     """That rebalance replaces every unfinished task on its own node."""
 
@@ -430,7 +424,7 @@ class TaskStatus:
         healthy_at: when the command had first started and passed its health check, if it has one.
             It may not listen yet. A node reports this on the clock of ``timestamp``, and managers
             store it on the clock of ``applied_at``.
-        reason: why the task has ended. Docker and earlier releases set neither of these two.
+        reason: why the task has ended. Docker nodes set neither of these two.
         volumes: None until the container exists, and on nodes that do not report it.
     """
 

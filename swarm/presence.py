@@ -21,7 +21,7 @@ from swarm.contract import RESTART_NOTICE
 from swarm.model import Node, NodePresence, NodeState
 
 MASS_LOSS: Final = "heartbeat failure on many nodes at once; its tasks are not replaced yet"
-"""Status message of a node that is cut off. Managers of 0.6 and earlier recognize the text."""
+"""Status message of a node that is cut off. :func:`presence_of` recognizes the text."""
 
 Presence: TypeAlias = NodePresence
 
@@ -132,7 +132,7 @@ def presence_of(node: Node | None) -> Presence:
     status = node.status
     if MEANINGS[status.presence].shown_as is status.state:
         return status.presence
-    # Compatibility with 0.6 and earlier: like Docker, they store only the state and a message.
+    # Docker stores only the state and a message. Stored data: before 0.7, so did we.
     if status.state is NodeState.READY:
         return Presence.CONNECTED
     if status.state is NodeState.DISCONNECTED:
@@ -149,7 +149,7 @@ def meaning_of(node: Node | None) -> Meaning:
 
 def is_down_with_keeper(node: Node | None) -> bool:
     """Return whether a node is down, but its keeper answers, and so can confirm a task's end."""
-    # Compatibility with 0.8: its managers read and write this fact as an empty lease.
+    # This fact is stored as an empty lease.
     return node is not None and not meaning_of(node).runs_tasks and node.status.lease is not None
 
 
@@ -160,6 +160,6 @@ def is_disconnected(node: Node | None) -> bool:
 
 def signal_of(problem: str, lease: int = 0) -> Signal:
     """Return the signal of a daemon that opens a session, given its problem and wanted lease."""
-    if lease or problem == RESTART_NOTICE:  # Compatibility with 0.6: it sends only the text.
+    if lease:
         return Signal.STOP
     return Signal.PROBLEM if problem else Signal.CONTACT

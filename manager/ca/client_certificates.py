@@ -116,7 +116,7 @@ def names_with_replaced_root(cluster: Cluster) -> list[str]:
 
 def with_root_digests(cluster: Cluster) -> tuple[ClientCertificate, ...]:
     """Return the records of the client certificates, each with the digest of its root."""
-    # Compatibility with 0.8 and earlier: their records lack it, so assume the current root.
+    # Stored data: before 0.9, the records lacked it, so assume the current root.
     current = hashlib.sha256(cluster.root_ca.ca_cert).hexdigest()
     return tuple(
         replace(record, root_digest=record.root_digest or current)

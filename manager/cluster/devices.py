@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from manager.cluster.features import lacks
@@ -18,18 +18,8 @@ def check_devices(spec: ServiceSpec) -> None:
         raise InvalidArgumentError(f"label {_label(access)} needs a service with an image")
 
 
-def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
-    """Yield the features that all managers need for a service's devices or privileges.
-
-    An older leader would place the tasks on any node.
-    """
-    access = devices.parse_lenient(spec.annotations.labels)
-    if access != devices.NONE:
-        yield Feature.SCHEDULING, f"label {_label(access)}"
-
-
 def annotations_for_tasks(spec: ServiceSpec) -> Annotations:
-    """Return a service's annotations in a form that the agents of all releases accept."""
+    """Return a service's annotations with valid device labels, because agents refuse others."""
     keys = spec.annotations.labels.keys() & {devices.DEVICES, devices.PRIVILEGED}
     if not keys:
         return spec.annotations

@@ -39,7 +39,9 @@ def is_edited_since(service: Service, seen: int) -> bool:
     oldest = current = service.meta.version.index
     if service.last_edit is not None:
         oldest = service.last_edit.version.index
-    elif service.spec_version is not None:  # last written by Docker or an earlier release
+    elif (
+        service.spec_version is not None
+    ):  # Stored data: Docker and our first releases keep no last edit.
         oldest = service.spec_version.index + 1
     return not min(oldest, current) <= seen <= current
 

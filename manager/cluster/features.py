@@ -17,6 +17,12 @@ MAX_NAMED: Final = 3
 """Maximum number of nodes listed in an error message."""
 
 
+def is_docker_node(description: NodeDescription | None) -> bool:
+    """Return whether a node has registered as a Docker Swarm node."""
+    engine = description.engine if description else None
+    return engine is not None and AGENT_VERSION_LABEL not in engine.labels
+
+
 def lacks(description: NodeDescription | None, feature: Feature) -> str | None:
     """Return why a node lacks a feature, such as ``runs a Docker engine``, or None if it has it.
 
@@ -24,9 +30,9 @@ def lacks(description: NodeDescription | None, feature: Feature) -> str | None:
     """
     if description is None or description.engine is None:
         return None
-    labels = description.engine.labels
-    if AGENT_VERSION_LABEL not in labels:
+    if is_docker_node(description):
         return "runs a Docker engine"
+    labels = description.engine.labels
     if feature in labels.get(FEATURES_LABEL, "").split(","):
         return None
     return f"runs Overswarm {labels[AGENT_VERSION_LABEL][:40]}"
@@ -48,5 +54,5 @@ def require_feature(nodes: Iterable[Node], feature: Feature, setting: str) -> No
     more = f", and {len(reasons) - MAX_NAMED} more" if len(reasons) > MAX_NAMED else ""
     raise PreconditionError(
         f"{setting} is not supported by every node ({', '.join(reasons[:MAX_NAMED])}{more}): "
-        "upgrade these nodes to the current Overswarm, or remove them from the swarm"
+        "migrate these nodes to the current Overswarm, or remove them from the swarm"
     )

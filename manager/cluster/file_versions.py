@@ -12,14 +12,11 @@ from dataclasses import replace
 from typing import Any
 
 from manager.cluster.annotations import check_labels
-from manager.cluster.features import require_feature
 from manager.cluster.secrets import File, FileSpec, check_file
 from manager.cluster.services import switch_files
 from manager.store import ObjectTable, Transaction, View, name_of
-from manager.store.log_format import SCHEDULING_FORMAT
 from swarm.contract import UPDATABLE_LABEL
 from swarm.errors import InvalidArgumentError, PreconditionError
-from swarm.features import Feature
 from swarm.model import Secret, TaskState
 from swarm.settings.label_values import is_on
 from swarm.settings.labels import Place, check_values
@@ -60,8 +57,6 @@ def update_file(
             f" {UPDATABLE_LABEL}=true"
         )
     check_file(spec)
-    require_feature(tx.nodes.managers(), Feature.SCHEDULING, f"label {UPDATABLE_LABEL}")
-    tx.raise_format(SCHEDULING_FORMAT)
     versions = table.named([name_of(item)])
     if unused(tx, {item.id}):
         tx.delete(item)

@@ -6,7 +6,7 @@ outlive tasks, scaling to 0, and ``stack rm``.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Mapping
 from dataclasses import replace
 from itertools import islice
 from typing import Final
@@ -16,7 +16,6 @@ from manager.store import Transaction, View, name_of
 from swarm.contract import STICKY_LABEL
 from swarm.docker.jobs import job_size
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
-from swarm.features import Feature
 from swarm.model import NodeAvailability, Service, ServiceSpec, SlotHome, Task, TaskState
 from swarm.presence import Presence, meaning_of, presence_of
 from swarm.reports.restore import is_unseen
@@ -33,13 +32,6 @@ MAX_AUTOMATIC_HOMES: Final = 2 * MAX_HOMES
 
 Such a slot stays with its data for as long as it has tasks.
 """
-
-
-def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
-    if is_labelled_sticky(spec):
-        yield Feature.SCHEDULING, f"label {STICKY_LABEL}"
-        if spec.replicated_job is not None:
-            yield Feature.JOB_CONTROLS, f"label {STICKY_LABEL} on a job"
 
 
 def keep_sticky(current: ServiceSpec, spec: ServiceSpec) -> ServiceSpec:

@@ -9,12 +9,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from manager.store import FIRST_AUTOMATIC_VNI, has_low_vni, parse_address, parse_subnet
-from swarm.contract import LAYER2_OPTION
+from manager.store import parse_address, parse_subnet
 from swarm.errors import InvalidArgumentError
 from swarm.features import Feature
 from swarm.model import IPAMConfig, NetworkSpec
-from swarm.settings.bridging import asks_for_bridge
 from swarm.settings.network_options import (
     FLOATING_OPTION,
     MULTICAST_OPTION,
@@ -43,10 +41,6 @@ def network_requirements(spec: NetworkSpec) -> Iterator[tuple[Feature, str]]:
     for key in spec.driver_config.options:
         if key in _FEATURES:
             yield _FEATURES[key], f"option {key}"
-    if asks_for_bridge(spec):
-        yield Feature.BRIDGED_NETWORKS, f"option {LAYER2_OPTION}"
-    if spec.driver_config.name in {"", "overlay"} and has_low_vni(spec.driver_config):
-        yield Feature.LOW_VNIS, f"a VXLAN ID below {FIRST_AUTOMATIC_VNI}"
 
 
 def options_of(spec: NetworkSpec) -> NetworkOptions:

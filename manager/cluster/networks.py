@@ -25,7 +25,7 @@ from manager.cluster.removed_networks import (
     finish_removal,
     is_on_absent_node,
 )
-from manager.cluster.requirements import use_features
+from manager.cluster.requirements import require_features
 from manager.cluster.service_spec import service_networks
 from manager.cluster.subnets import allocate_subnets, allocate_vnis, requested_subnets
 from manager.store import (
@@ -54,7 +54,7 @@ def create_network(tx: Transaction, spec: NetworkSpec, *, network_id: str) -> Ne
     check_network_spec(spec)
     check_new_network(spec)
     spec = with_default_encryption(tx, spec)
-    use_features(tx, spec)
+    require_features(tx, spec)
     if tx.networks.find(spec.annotations.name):
         raise NameConflictError(f"network with name {spec.annotations.name} already exists")
     if spec.ingress and (existing := tx.networks.ingress()) is not None:
@@ -155,7 +155,5 @@ def _driver_options(spec: NetworkSpec) -> dict[str, str]:
     if options.get(ENCRYPTED_OPTION, "").lower() in NO:
         del options[ENCRYPTED_OPTION]
     if is_bridged(options):
-        # Compatibility with 0.5 and earlier: these nodes refuse the network, but would take some
-        # spellings for false.
         options[LAYER2_OPTION] = "true"
     return options

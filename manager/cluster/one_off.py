@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from manager.cluster.annotations import MAX_NAME
-from manager.cluster.features import MAX_NAMED, lacks, require_feature
+from manager.cluster.features import MAX_NAMED, lacks
 from manager.cluster.homes import homes_of
 from manager.cluster.service_spec import check_service_spec, service_networks
 from manager.cluster.services import create_service
@@ -182,7 +182,6 @@ def choose_node(
 
 def create_job(tx: Transaction, replica: Replica, *, job_id: str) -> None:
     """Store the job that runs one task like a replica, without any of its names or ports."""
-    require_feature(tx.nodes.managers(), Feature.ONE_OFF, "'swarm service run'")
     _check_node(tx, replica)
     spec = replica.service.spec
     origin = Origin(
@@ -226,7 +225,7 @@ def _check_node(view: View, replica: Replica) -> None:
             f"{subject} accepts no tasks: run 'swarm node update --availability active {node.id}'"
         )
     if reason := lacks(node.description, Feature.ONE_OFF):
-        raise PreconditionError(f"{subject} {reason}: upgrade it to the current Overswarm")
+        raise PreconditionError(f"{subject} {reason}: migrate it to Overswarm")
 
 
 def _task_spec(spec: ServiceSpec, node_id: str) -> TaskSpec:

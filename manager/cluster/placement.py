@@ -370,7 +370,7 @@ class Placer:
             raise _refused(
                 RefusalReason.NODE_LACKS_DRIVER,
                 f"node {name_of(node) or node_id} {reason}",
-                "place the task on a node with the current Overswarm",
+                "place the task on an Overswarm node",
                 node_id=node_id,
                 service_id=service.id,
             )
@@ -378,7 +378,7 @@ class Placer:
             raise _refused(
                 RefusalReason.NODE_LACKS_DRIVER,
                 f"node {name_of(node) or node_id} {reason}",
-                "place the task on a node with the current Overswarm and the image's architecture",
+                "place the task on an Overswarm node with the image's architecture",
                 node_id=node_id,
                 service_id=service.id,
             )

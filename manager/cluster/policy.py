@@ -2,55 +2,25 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from manager.cluster.endpoints import needs_ingress
 from manager.cluster.features import MAX_NAMED, lacks
 from manager.cluster.network_spec import MAX_LABEL_BYTES, MAX_LABELS, is_local
-from manager.cluster.nodes import runs_own_agent
 from manager.store import Transaction, holds_addresses, name_of
 from swarm.errors import InvalidArgumentError, PreconditionError
 from swarm.features import Feature
 from swarm.model import (
     Network,
-    NetworkSpec,
     Node,
     NodeDescription,
     ServiceSpec,
     Task,
-    TaskState,
 )
 from swarm.settings import bridging, ineffective_labels, policy
 from swarm.settings.labels import Place, check_values
 from swarm.settings.policy import Mode
-
-
-def requirements(spec: ServiceSpec | NetworkSpec) -> Iterator[tuple[Feature, str]]:
-    """Yield the features that all managers need for a spec's policy labels.
-
-    An older leader would place tasks on nodes that cannot enforce the policy.
-    """
-    labels = spec.annotations.labels
-    if policy.mode_of(labels) is not Mode.OPEN:
-        yield Feature.POLICY, f"label {policy.MODE}"
-    if policy.OUTBOUND in labels:
-        yield Feature.POLICY, f"label {policy.OUTBOUND}"
-    if _names_hosts(labels):
-        yield Feature.OUTBOUND_NAMES, f"a host name in label {policy.OUTBOUND}"
-
-
-def _names_hosts(labels: Mapping[str, str]) -> bool:
-    return policy.OUTBOUND in labels and _has_names(labels[policy.OUTBOUND])
-
-
-@functools.lru_cache(maxsize=256)  # the scheduler calls this once per node
-def _has_names(text: str) -> bool:
-    try:
-        return bool(policy.names_in(policy.parse_outbound(text)))
-    except InvalidArgumentError:
-        return False
 
 
 def check_service_policy(spec: ServiceSpec, networks: Iterable[Network]) -> None:
@@ -82,17 +52,10 @@ def why_unfit(
     networks: Collection[Network],
     spec: ServiceSpec | None = None,
 ) -> str:
-    """Return why a node cannot carry ``networks`` with their policies, or the rules in ``spec``.
+    """Return why a node cannot enforce the policies of ``networks``, or the rules in ``spec``.
 
-    The result is an empty string if it can. Docker engines bridge every network anyway.
+    The result is an empty string if it can.
     """
-    for network in networks:
-        if bridging.asks_for_bridge(network.spec) and runs_own_agent(description):
-            reason = lacks(description, Feature.BRIDGED_NETWORKS)
-            if reason:
-                return (
-                    f"{reason}, which cannot join bridged network {network.spec.annotations.name}"
-                )
     settings = [
         f"the policy of network {network.spec.annotations.name}"
         for network in networks
@@ -104,41 +67,14 @@ def why_unfit(
         reason = lacks(description, Feature.POLICY)
         if reason:
             return f"{reason}, which cannot enforce {settings[0]}"
-    if spec is not None and _names_hosts(spec.annotations.labels):
-        reason = lacks(description, Feature.OUTBOUND_NAMES)
-        if reason:
-            return f"{reason}, which cannot enforce outbound rules with host names"
     return ""
-
-
-def check_running_tasks(tx: Transaction, spec: ServiceSpec) -> None:
-    """Check that a service's nodes support host names in outbound rules before they are used.
-
-    Tasks that the update replaces anyway are ignored.
-    """
-    if not _names_hosts(spec.annotations.labels):
-        return
-    service = tx.services.find(spec.annotations.name)
-    if service is None or _names_hosts(service.spec.annotations.labels):
-        return
-    used = set()
-    for task in tx.tasks.by_service(service.id):
-        is_staying = task.desired_state <= TaskState.RUNNING and holds_addresses(task)
-        if is_staying and not escapes_limits(spec, task):
-            used.add(task.node_id)
-    if nodes := _lacking(tx, used, Feature.OUTBOUND_NAMES):
-        raise PreconditionError(
-            f"service {spec.annotations.name} has tasks on nodes that cannot enforce outbound rules"
-            f" with host names ({nodes}): upgrade these nodes, or move the tasks first"
-        )
 
 
 def check_node_policy(network: Network, node: Node) -> None:
     """Check that a node can carry a network and its policy for a standalone container."""
     if reason := why_unfit(node.description, [network]):
         raise PreconditionError(
-            f"node {name_of(node) or node.id} {reason}: start the container on a node with the"
-            " current Overswarm"
+            f"node {name_of(node) or node.id} {reason}: start the container on an Overswarm node"
         )
 
 
@@ -188,7 +124,7 @@ def _check_nodes_in_use(tx: Transaction, network: Network) -> None:
     if nodes := _lacking(tx, used, Feature.POLICY):
         raise PreconditionError(
             f"network {network.spec.annotations.name} has containers on nodes that cannot enforce a"
-            f" policy ({nodes}): move them to nodes with the current Overswarm first"
+            f" policy ({nodes}): move them to Overswarm nodes first"
         )
 
 

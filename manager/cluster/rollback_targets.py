@@ -15,7 +15,7 @@ from manager.store import Transaction, View
 from swarm.compat_messages import is_rebalance
 from swarm.model import RollbackTarget, Service, UpdateState
 
-# Compatibility with 0.13 and earlier: they stored REPEATED after an update that changed nothing.
+# Stored data: before 0.14, an update that changed nothing stored REPEATED.
 _SUPERSEDED: Final = frozenset({RollbackTarget.SUPERSEDED, RollbackTarget.REPEATED})
 
 

@@ -11,11 +11,8 @@ from dataclasses import replace
 from typing import Final
 
 from manager.cluster.annotations import check_name
-from manager.cluster.features import require_feature
 from manager.store import StoredLease, Transaction
-from manager.store.log_format import LEASES_FORMAT
 from swarm.errors import ExhaustedError, InvalidArgumentError
-from swarm.features import Feature
 from swarm.scheduler.model import Lease, LeaseLostError
 from swarm.util.durations import SECOND
 
@@ -38,8 +35,6 @@ def acquire_lease(
         raise InvalidArgumentError(f"a lease must last {MIN_SECONDS} to {MAX_SECONDS} seconds")
     if len(holder) > MAX_HOLDER:
         raise InvalidArgumentError(f"the holder may have at most {MAX_HOLDER} characters")
-    if tx.log_format < LEASES_FORMAT:
-        require_feature(tx.nodes.managers(), Feature.SCHEDULER_LEASES, "a scheduler's lease")
     delete_ended_leases(tx)
     if tx.scheduler_leases.find(name) is not None:
         return

@@ -6,13 +6,11 @@ every run happens once, whichever manager leads.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
 from swarm.contract import PAUSED_LABEL, SCHEDULE_LABEL, TIMEOUT_LABEL, TIMEZONE_LABEL
 from swarm.errors import InvalidArgumentError
-from swarm.features import Feature
 from swarm.model import JobStatus, ServiceSpec, UpdateState, UpdateStatus, Version
 from swarm.reports.job_health import COMPLETED, is_scheduled, last_success
 from swarm.settings.cron import next_time
@@ -24,19 +22,6 @@ MAX_ERROR: Final = 1024
 
 RETRY_PAUSE: Final = 60 * SECOND
 """Delay before retrying a schedule that could not be evaluated, in nanoseconds."""
-
-
-def requirements(spec: ServiceSpec) -> Iterator[tuple[Feature, str]]:
-    labels = spec.annotations.labels
-    if SCHEDULE_LABEL not in labels:
-        return
-    yield Feature.SCHEDULING, f"label {SCHEDULE_LABEL}"
-    if "@" in labels[SCHEDULE_LABEL]:
-        yield Feature.JOB_CONTROLS, f"a name such as @daily in label {SCHEDULE_LABEL}"
-    if TIMEOUT_LABEL in labels:
-        yield Feature.JOB_CONTROLS, f"label {TIMEOUT_LABEL}"
-    if is_on(labels, PAUSED_LABEL):
-        yield Feature.JOB_CONTROLS, f"label {PAUSED_LABEL}"
 
 
 def time_limit(spec: ServiceSpec) -> int | None:
@@ -65,7 +50,7 @@ def after_update(status: JobStatus, old: ServiceSpec, new: ServiceSpec, now: int
     A job without a schedule runs again at once. A scheduled job does so only on a forced update.
     """
     labels = new.annotations.labels
-    # An earlier release may have stored a label that never was a schedule.
+    # Stored data: before 0.3, the label could have any value, and was no schedule.
     is_unreadable = not is_scheduled(status) and not _is_readable(new)
     if SCHEDULE_LABEL not in labels or is_unreadable:
         return JobStatus(job_iteration=_following(status), last_execution=now)

@@ -18,7 +18,7 @@ from manager.cluster.compat_labels import check_changes
 from manager.cluster.edits import continues_deployment, edited
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.policy import check_service_policy, is_limited
-from manager.cluster.requirements import use_features
+from manager.cluster.requirements import require_features
 from manager.cluster.rollback_targets import without_superseded
 from manager.cluster.runtime_spec import files_of, with_file_ids
 from manager.cluster.secrets import check_files_exist
@@ -335,7 +335,7 @@ def remove_service(tx: Transaction, service_id: str, *, at_once: int = SHUTDOWN_
 
 def _with_endpoint(tx: Transaction, service: Service) -> Service:
     check_files_exist(tx, service.spec.task)
-    use_features(tx, service.spec)
+    require_features(tx, service.spec)
     homes.admit(tx, service)
     networks = _resolve_networks(tx, service.spec)
     stored = tx.services.get(service.id)

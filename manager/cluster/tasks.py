@@ -214,7 +214,7 @@ def healthy_since(task: Task) -> int | None:
     status = task.status
     if status.healthy_at is not None:
         return status.healthy_at
-    # Compatibility with Docker, and with 0.9 and earlier: they do not record this time.
+    # Docker nodes do not record this time. Stored data: before 0.10, ours did not either.
     if status.state is TaskState.RUNNING:
         return status_time(task)
     if status.run_time is not None:

@@ -56,7 +56,7 @@ class StopLeases:
         """Continue a lease that an earlier leader has granted."""
         if presence_of(node) is not Presence.STOPPED:
             return
-        if node.status.lease is None:  # Compatibility with 0.6: it stores no lease.
+        if node.status.lease is None:  # Stored data: before 0.7, there were no leases.
             self.grant(node.id, 0)
         else:
             self._start(node.id, node.status.lease)

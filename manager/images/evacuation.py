@@ -9,12 +9,10 @@ from collections.abc import Sequence
 
 import structlog
 
-from manager.cluster.features import lacks
 from manager.images.replicator import Replicator
 from manager.images.retention import Needs
 from swarm.api.overswarm.v1.images_pb2 import ImageRecord
 from swarm.errors import InvariantError, PreconditionError, SwarmError, UnavailableError
-from swarm.features import Feature
 from swarm.images.reference import parse
 from swarm.model import NodeRole, Reachability
 
@@ -80,12 +78,9 @@ def _staying(replicator: Replicator, leaving_id: str) -> list[str]:
 
 
 def _should_answer(replicator: Replicator, node_id: str) -> bool:
-    """Return whether a manager is alive, and runs a release that stores images."""
+    """Return whether a manager is alive."""
     status = replicator.managers().get(node_id)
-    node = replicator.store.view.nodes.get(node_id)
-    if status is None or node is None or lacks(node.description, Feature.IMAGES):
-        return False
-    return status.reachability is Reachability.REACHABLE
+    return status is not None and status.reachability is Reachability.REACHABLE
 
 
 async def _copy_to_one(

@@ -14,7 +14,6 @@ from typing import Any, Final
 import structlog
 
 from manager.clock import Clock
-from manager.cluster.features import lacks
 from manager.cluster.images import images_in_use
 from manager.images.retention import Needs
 from manager.images.storage import ImageStorage, has_expired
@@ -22,7 +21,6 @@ from manager.store import Store
 from manager.store.tables import name_of
 from swarm.api.overswarm.v1 import images_pb2 as pb
 from swarm.errors import InvariantError, SwarmError
-from swarm.features import Feature
 from swarm.images.download import CALL_SECONDS, Download, Progress, connect, next_message
 from swarm.images.reference import parse
 from swarm.model import ManagerStatus
@@ -191,10 +189,6 @@ class Replicator:
         failures = {}
 
         async def call(node_id: str, address: str) -> None:
-            node = self.store.view.nodes.get(node_id)
-            if node is not None and (reason := lacks(node.description, Feature.IMAGES)):
-                failures[node_id] = f"it {reason}"
-                return
             try:
                 async with connect(self.dialer, address) as stub:
                     await action(node_id, stub)

@@ -36,8 +36,8 @@ from manager.migrate.sealing import parse_untrusted
 from manager.migrate.unfinished import explain_update, keep_restart_delays
 from manager.process.task_reaper import surplus_history
 from manager.scheduler.planner import plan_service
-from manager.store import StoreObject, TableId, View, has_low_vni, holds_addresses, vnis_of
-from manager.store.log_format import FORMAT, LOW_VNIS_FORMAT, read_object
+from manager.store import StoreObject, TableId, View, holds_addresses, vnis_of
+from manager.store.log_format import FORMAT, read_object
 from manager.store.state import StoreState
 from manager.store.transaction import Transaction, TransactionBatch
 from manager.store.undo import UndoLog
@@ -171,8 +171,6 @@ class _Conversion:
         vnis: list[int] = []
         for network in self._view.networks.all():
             vnis.extend(vnis_of(network.driver_state))
-            if has_low_vni(network.driver_state):
-                self._snapshot.format = LOW_VNIS_FORMAT
         self._snapshot.last_vni = max(vnis, default=0)
         versions = (record.version for record in self._snapshot.records)
         state = backup_pb2.ClusterState(

@@ -92,7 +92,10 @@ class Database:
         self._count_writer = self._count_file.open("r+b", buffering=0)
 
     def _begin_wal(self) -> None:
-        """Start the WAL and the count of a new database, or of one from 0.7.0 or earlier."""
+        """Start the WAL and the count of a new database.
+
+        Stored data: before 0.8, a database had neither.
+        """
         replace_file(self._count_file, _encode_count(self._count), durable=True)
         (mode,) = self.connection.execute("PRAGMA journal_mode = WAL").fetchone()
         if mode != "wal":

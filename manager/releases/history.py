@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from manager.cluster.features import lacks
 from manager.cluster.runtime_spec import files_of
 from manager.cluster.services import ACTIVE, PAUSED, UpdateKind
 from manager.releases import records
-from manager.store import Transaction, View, name_of
+from manager.store import Transaction, View
 from swarm.api import codec
 from swarm.api.overswarm.v1 import releases_pb2 as pb
-from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError, UnimplementedError
-from swarm.features import Feature
+from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
 from swarm.images.reference import match
 from swarm.model import Service, ServiceSpec
 from swarm.reports.releases import MAX_RELEASES, is_good, origin_of
@@ -27,13 +25,6 @@ _ENDS: Final = (
     pb.RELEASE_OUTCOME_FAILED,
     pb.RELEASE_OUTCOME_INTERRUPTED,
 )
-
-
-def require_support(view: View) -> None:
-    """Raise UnimplementedError if a manager would delete the records once it leads."""
-    for node in view.nodes.managers():
-        if reason := lacks(node.description, Feature.RELEASES):
-            raise UnimplementedError(f"manager {name_of(node) or node.id} {reason}")
 
 
 def list_releases(view: View, project: str, now: int) -> list[pb.Release]:

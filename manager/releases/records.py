@@ -1,9 +1,6 @@
 """Stores the records of projects and the contents of their releases.
 
-Each is the data of a retired secret, which no list shows and no node receives. That needs no new
-log format, so a deployment does not keep the managers from being downgraded.
-
-Compatibility with 0.12 and earlier: their leaders delete these secrets as unused.
+Each is the data of a retired secret, which no list shows and no node receives.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from manager.ca.rotation import apply_ca_config
 from manager.clock import utc
@@ -18,11 +18,9 @@ from manager.cluster.annotations import check_labels
 from manager.cluster.changes import transact_in_batches
 from manager.cluster.cluster import check_cluster_spec, redacted, update_cluster
 from manager.cluster.edits import check_no_conflict
-from manager.cluster.features import lacks
 from manager.cluster.images import discard_images, discards_images, images_in_use
 from manager.cluster.networks import create_network, remove_network
 from manager.cluster.nodes import assign_ingress_address, engine_of, remove_node, update_node
-from manager.cluster.requirements import needs_nothing_new, require_features
 from manager.cluster.service_status import count_tasks, desired_state_for_clients, is_up_to_date
 from manager.cluster.services import (
     remove_service,
@@ -55,7 +53,6 @@ from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2 as pb
 from swarm.api.docker.swarmkit import types_pb2
 from swarm.errors import PreconditionError, UnavailableError
-from swarm.features import Feature
 from swarm.model import (
     ClusterSpec,
     ManagerStatus,
@@ -65,7 +62,6 @@ from swarm.model import (
     NodeRole,
     NodeSpec,
     Service,
-    ServiceSpec,
     Task,
     TaskState,
 )
@@ -82,11 +78,6 @@ Clients time out after 30. After this time, the demotion is accepted and takes e
 """
 
 _PREVIOUS: Final = pb.UpdateServiceRequest.PREVIOUS
-_SPECS: Final[Mapping[str, type[ServiceSpec | NetworkSpec]]] = {
-    "CreateService": ServiceSpec,
-    "UpdateService": ServiceSpec,
-    "CreateNetwork": NetworkSpec,
-}
 
 
 class Control(FileCalls):
@@ -247,21 +238,6 @@ class Control(FileCalls):
         except TooLargeError:  # The service's tasks do not fit in one transaction.
             await self._client.write(caller, lambda tx: remove_service(tx, service_id, at_once=0))
         return pb.RemoveServiceResponse()
-
-    def before_forwarding(self, method: str, parse: Callable[[], Any]) -> None:
-        """Reject a spec that uses a feature which not all managers support.
-
-        If such a manager were the leader, it would store the setting and then ignore it.
-        """
-        if method not in _SPECS:
-            return
-        view = self._client.store.view
-        for node in view.nodes.managers():
-            if any(lacks(node.description, feature) for feature in Feature):
-                spec = codec.decode(_SPECS[method], parse().spec)
-                if not needs_nothing_new(view, spec):
-                    require_features(view.nodes.managers(), spec)
-                return
 
     # Tasks
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from manager.cluster.network_spec import canonical_subnet, is_local
 from manager.cluster.policy import set_policy
-from manager.cluster.requirements import use_features
+from manager.cluster.requirements import require_features
 from manager.cluster.subnets import add_subnets, address_pools
 from manager.rpc.access import Caller
 from manager.rpc.network_confirmations import NetworkConfirmations
@@ -48,7 +48,7 @@ class Networks:
 
         def change(tx: Transaction) -> None:
             network = set_policy(tx, network_id, request.mode, dict(request.targets))
-            use_features(tx, network.spec)
+            require_features(tx, network.spec)
 
         view = await self._client.write(caller, change)
         return pb.SetPolicyResponse(network=codec.encode(view.networks.require(network_id)))

@@ -10,7 +10,7 @@ from manager.releases import history
 from manager.rpc import audit
 from manager.rpc.access import Caller
 from manager.rpc.requests import StoreClient
-from manager.store import Transaction, View
+from manager.store import Transaction
 from swarm.api.overswarm.v1 import releases_pb2 as pb
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ class Releases:
         self, request: pb.LockProjectRequest, caller: Caller
     ) -> pb.LockProjectResponse:
         if not request.renew:
-            await self._read()
+            await self._client.read()
         return await self._write(lambda tx: history.lock_project(tx, request))
 
     async def BeginRelease(
@@ -53,17 +53,12 @@ class Releases:
     async def ListReleases(
         self, request: pb.ListReleasesRequest, caller: Caller
     ) -> pb.ListReleasesResponse:
-        kept = history.list_releases(await self._read(), request.project, self._now())
+        kept = history.list_releases(await self._client.read(), request.project, self._now())
         return pb.ListReleasesResponse(releases=kept)
 
     async def GetRelease(self, request: pb.GetReleaseRequest, caller: Caller) -> pb.ReleaseContent:
-        view = await self._read()
-        return history.get_release(view, request.project, request.number, self._now())
-
-    async def _read(self) -> View:
         view = await self._client.read()
-        history.require_support(view)
-        return view
+        return history.get_release(view, request.project, request.number, self._now())
 
     async def _write(self, build: Callable[[Transaction], T]) -> T:
         """Commit a change without an audit line, because a lock is renewed every few seconds."""

@@ -89,8 +89,7 @@ MANAGERS: Final = CallLimits(calls=16_384)
 class RpcService:
     """A gRPC service and its handler. A service without a handler is reported as unsupported.
 
-    ``access`` is the rule for a third-party service, whose definition does not declare one. A
-    handler may define ``before_forwarding`` to reject a call before it is forwarded to the leader.
+    ``access`` is the rule for a third-party service, whose definition does not declare one.
     """
 
     descriptor: ServiceDescriptor
@@ -144,7 +143,6 @@ class RpcServer:
             handler = getattr(service.handler, method.name, None)
         if handler is None:
             raise InvariantError(f"{method.full_name} has no handler")
-        check = getattr(service.handler, "before_forwarding", None)
 
         async def call(request: Any, context: Context) -> Any:
             try:
@@ -164,8 +162,6 @@ class RpcServer:
 
                 async with self._within_quota(caller, method, request) as metered:
                     if access.leader and self.forwarder is not None:
-                        if check is not None and not caller.forwarded:
-                            check(method.name, lambda: parse_untrusted(method, request))
                         return await self.forwarder.call_leader(
                             method, metered, caller, context, answer
                         )

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 
-from manager.cluster.features import lacks
 from manager.cluster.homes import MAX_AUTOMATIC_HOMES, homes_of
-from manager.scheduler.nodes import NodeChooser, runs_first_release
+from manager.scheduler.nodes import NodeChooser
 from manager.scheduler.plan import ServicePlan
 from manager.scheduler.runs import Runs
 from manager.scheduler.slots import Slot, SlotKey
 from manager.scheduler.updates import Update
 from manager.store import View
-from swarm.features import Feature
 from swarm.model import Service, Task
 from swarm.presence import Presence, presence_of
 from swarm.reports.writers import must_stop_first
@@ -50,23 +48,6 @@ class Context:
     def chooser(self) -> NodeChooser:
         """The chooser of nodes for the plan's new tasks."""
         return NodeChooser(self.view, self.service, self.now, self._refused)
-
-    @cached_property
-    def has_old_manager(self) -> bool:
-        """Whether any manager runs Overswarm 0.1.
-
-        Compatibility with 0.1: as leader, it would never start a task that is waiting on its node.
-        """
-        return any(map(runs_first_release, self.view.nodes.managers()))
-
-    @cached_property
-    def can_hand_over(self) -> bool:
-        """Whether tasks may be kept until their replacements are prepared.
-
-        Compatibility with 0.4: as leader, it would start a pull-only task.
-        """
-        managers = self.view.nodes.managers()
-        return not any(lacks(node.description, Feature.HANDOVER) for node in managers)
 
     @cached_property
     def awaits_nodes(self) -> bool:

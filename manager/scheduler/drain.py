@@ -72,7 +72,7 @@ def _drain(tx: Transaction, node_id: str, new_id: Callable[[], str]) -> Rehearsa
 
 def _plan(tx: Transaction, service: Service, new_id: Callable[[], str]) -> None:
     plan = plan_service(tx, service, tx.now)
-    write_slots(tx, service, plan.slots, new_id, hides_nodes=plan.hides_nodes)
+    write_slots(tx, service, plan.slots, new_id)
 
 
 def _awaits_other_replica(view: View, task: Task) -> bool:

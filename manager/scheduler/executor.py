@@ -54,17 +54,9 @@ class Outcome:
 
 
 def write_slots(
-    tx: Transaction,
-    service: Service,
-    slots: Sequence[Slot],
-    new_id: Callable[[], str],
-    *,
-    hides_nodes: bool,
+    tx: Transaction, service: Service, slots: Sequence[Slot], new_id: Callable[[], str]
 ) -> Outcome:
-    """Apply the planned changes of ``slots`` to the store.
-
-    For ``hides_nodes``, see :class:`~manager.scheduler.plan.ServicePlan`.
-    """
+    """Apply the planned changes of ``slots`` to the store."""
     if tx.services.get(service.id) != service:
         return Outcome(is_complete=False)
     outcome = Outcome()
@@ -116,7 +108,7 @@ def write_slots(
                 if new.task_id:
                     continue
                 new = replace(new, error=f"no suitable node ({reason})")
-        _write_pending(tx, _pending(tx, service, slot, new, task_id, hides_node=hides_nodes))
+        _write_pending(tx, _pending(tx, service, slot, new, task_id))
     if new_homes:
         paths = {slot.key.number: slot.anonymous_paths for slot in slots}
         set_homes(tx, service, new_homes, paths)
@@ -218,9 +210,7 @@ def _change(tx: Transaction, seen: Task, planned: Task) -> None:
     )
 
 
-def _pending(
-    tx: Transaction, service: Service, slot: Slot, new: NewTask, task_id: str, *, hides_node: bool
-) -> Task:
+def _pending(tx: Transaction, service: Service, slot: Slot, new: NewTask, task_id: str) -> Task:
     """Build a pending task, which has no addresses and is not sent to any node.
 
     Its error message explains why it is pending.
@@ -232,7 +222,7 @@ def _pending(
         spec=service.spec.task,
         service_id=service.id,
         slot=number,
-        node_id="" if hides_node else node_id,
+        node_id=node_id,
         annotations=Annotations(name=name),
         service_annotations=annotations_for_tasks(service.spec),
         status=TaskStatus(
@@ -245,7 +235,7 @@ def _pending(
         endpoint=Endpoint(spec=service.spec.endpoint),
         spec_version=service.spec_version,
         job_iteration=job_iteration(service),
-        slot_state=replace(slot.state, node_id=node_id if hides_node else ""),
+        slot_state=replace(slot.state, node_id=""),
     )
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from manager.cluster import schedules
-from manager.cluster.features import lacks
 from manager.cluster.rollback_targets import without_superseded
 from manager.cluster.services import (
     ACTIVE,
@@ -23,8 +22,7 @@ from manager.scheduler.restarts import has_run_to_end
 from manager.scheduler.slots import Slot, group_by_slot
 from manager.store import Transaction, View, name_of
 from swarm.compat_messages import is_rebalance
-from swarm.errors import PreconditionError, UnimplementedError
-from swarm.features import Feature
+from swarm.errors import PreconditionError
 from swarm.model import Service, UpdateState, UpdateStatus
 
 
@@ -78,9 +76,6 @@ def restart_service(tx: Transaction, service: Service) -> None:
 
 
 def _check_supported(view: View, service: Service) -> None:
-    for node in view.nodes.managers():
-        if reason := lacks(node.description, Feature.LIFECYCLE):
-            raise UnimplementedError(f"manager {name_of(node) or node.id} {reason}")
     if has_external_scheduler(view, service):
         raise PreconditionError(
             f"service {name_of(service)} has an external scheduler, which decides when its tasks"

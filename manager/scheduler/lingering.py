@@ -40,7 +40,7 @@ class Lingering:
 
     def spare_last_task(self, slots: Sequence[Slot]) -> None:
         """Let one task of a stop-first service stay if all that serve are on drained nodes."""
-        if self._context.start_first or not self._context.can_hand_over:
+        if self._context.start_first:
             return
         spared = unreplaced = ""
         # The last slot gets a node last, so its replacement takes no room from the others.

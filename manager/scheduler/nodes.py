@@ -23,7 +23,7 @@ from manager.cluster.tasks import is_current, runtime_of, status_time
 from manager.cluster.writers import Holders
 from manager.scheduler.capacity import Capacity
 from manager.store import View
-from swarm.contract import AGENT_VERSION_LABEL, ENGINE_LOST_LABEL, ENGINE_PROBLEM_LABEL
+from swarm.contract import ENGINE_LOST_LABEL, ENGINE_PROBLEM_LABEL
 from swarm.errors import InvalidArgumentError, NotFoundError
 from swarm.model import (
     GenericResource,
@@ -75,14 +75,6 @@ service's tasks on the node, all tasks on the node, and the node ID.
 """
 Choice: TypeAlias = tuple[str, tuple[GenericResource, ...]]
 """The ID of the chosen node, and the generic resources assigned to the task."""
-
-
-def runs_first_release(node: Node) -> bool:
-    """Return whether a node runs Overswarm 0.1.
-
-    Compatibility with 0.1: that release cannot prepare a task ahead of its start.
-    """
-    return engine_of(node.description).labels.get(AGENT_VERSION_LABEL, "").startswith("0.1.")
 
 
 def has_engine_outage(node: Node | None) -> bool:
@@ -201,9 +193,6 @@ class NodeChooser:
             kept: ids of tasks that have not been told to stop yet; they do not count against the
                 limit per node.
         """
-        # Compatibility with 0.1: it binds host ports before a task starts.
-        if runs_first_release(node):
-            stopping = ()
         others = (task for task in self._view.tasks.reserving(node.id) if task.id not in stopping)
         capacity = Capacity(node, others)
         for generic in self._given.get(node.id, ()):

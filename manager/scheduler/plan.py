@@ -52,9 +52,6 @@ class ServicePlan:
         is_waiting: a task has no node, and may get one when other tasks end.
         steady: the slots of a service that is complete and up to date. As long as only their tasks
             change, each can be planned on its own.
-        hides_nodes: pending tasks of a global service record their node only in the slot state.
-            Compatibility with 0.1: its managers would mistake them for assigned tasks and wait
-            forever.
         survey: the state of all slots. It is empty if only some were planned.
     """
 
@@ -64,7 +61,6 @@ class ServicePlan:
     timers: dict[int | None, int] = field(default_factory=dict)
     is_waiting: bool = False
     steady: frozenset[int] = frozenset()
-    hides_nodes: bool = False
     survey: Survey = field(default_factory=Survey)
 
     def wake(self, time: int, slot: int | None = None) -> None:

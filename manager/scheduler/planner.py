@@ -191,12 +191,10 @@ class _Planner:
             now=self._now,
             chooser=lambda: self._context.chooser,
             start_first=self._context.start_first,
-            may_prepare=not self._context.has_old_manager,
             fixed=addressing_of(self._service.spec).slots,
         ).run(slots)
         self._lingering.stop_needless_tasks(slots)
 
     def _finish(self, slots: Collection[Slot]) -> ServicePlan:
         self._plan.slots = [slot for slot in slots if slot.has_changed]
-        self._plan.hides_nodes = self._context.has_old_manager
         return self._plan

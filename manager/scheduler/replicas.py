@@ -90,10 +90,9 @@ class Replicas:
             job = job_size(spec)
             occupied = sum(slot.is_occupied for slot in used)
             missing = min(job.completions - len(used), job.concurrent - occupied)
-            # Compatibility with 0.1: it numbers a job's slots from 1, whereas Docker starts at 0.
-            # An iteration keeps the numbering that it began with.
-            starts_at_zero = 0 in taken if taken else not self._context.has_old_manager
-            if starts_at_zero:
+            # Like Docker, number a job's slots from 0. Stored data: before 0.2, they began at 1,
+            # and an iteration keeps the numbering that it began with.
+            if 0 in taken or not taken:
                 first = 0
         else:
             replicas = spec.replicated.replicas if spec.replicated else 0

@@ -8,7 +8,7 @@ from manager.cluster.devices import has_lost_access, why_not_offered
 from manager.cluster.tasks import is_active, is_started
 from manager.scheduler.capacity import Capacity
 from manager.scheduler.context import Context
-from manager.scheduler.nodes import has_lost_engine, runs_first_release
+from manager.scheduler.nodes import has_lost_engine
 from manager.scheduler.slots import Slot
 from swarm.model import Node, NodeAvailability, Task, TaskState
 from swarm.presence import meaning_of
@@ -51,21 +51,13 @@ class Residency:
             and node is not None
             and (not meaning_of(node).runs_tasks or has_lost_engine(node, task))
             and node.spec.availability is not NodeAvailability.DRAIN
-            and self._context.can_hand_over
         )
 
     def may_keep(self, slot: Slot, task: Task) -> bool:
         """Return whether a task may keep running until its replacement can take over."""
         if self.is_stranded(task):
             return slot.home in {"", task.node_id}
-        if not self.is_serving(task):
-            return False
-        if self._context.start_first:
-            return True
-        node = self._view.nodes.require(task.node_id)
-        if runs_first_release(node) and task in self._view.tasks.reserving(node.id):
-            return False  # its replacement cannot be prepared while it holds ports or resources
-        return self._context.can_hand_over
+        return self.is_serving(task)
 
     def may_linger(self, task: Task) -> bool:
         """Return whether a task may stay on its drained node until another one takes over."""
@@ -80,7 +72,7 @@ class Residency:
             and node.spec.availability is NodeAvailability.DRAIN
             and meaning_of(node).runs_tasks
             and self._service.spec.replicated is not None
-            and not (self._context.is_tied(task) or self._context.has_old_manager)
+            and not self._context.is_tied(task)
         )
 
     def is_lost(self, task: Task) -> bool:

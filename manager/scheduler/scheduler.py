@@ -257,7 +257,6 @@ class Scheduler:
                 service=service,
                 slots=plan.slots[start : start + SLOTS_AT_ONCE],
                 new_id=new_id,
-                hides_nodes=plan.hides_nodes,
             )
             outcome = await self._store.transact(build)
             is_complete &= outcome.is_complete

@@ -277,6 +277,7 @@ def group_by_slot(service: Service, tasks: Iterable[Task]) -> dict[SlotKey, list
     by_node = is_global(service)
     slots: dict[SlotKey, list[Task]] = {}
     for task in tasks:
+        # Stored data: beside a manager of 0.1, a pending task had its node only in the slot state.
         node_id = task.node_id or (task.slot_state or EMPTY_STATE).node_id
         key = SlotKey(0, node_id) if by_node else SlotKey(task.slot)
         slots.setdefault(key, []).append(task)
@@ -334,7 +335,7 @@ def _rank(task: Task, *, matches: bool, is_moved: bool) -> tuple[object, ...]:
 def _recovered_state(service: Service, head: Task, current: list[Task]) -> SlotState:
     """Reconstruct the state of a slot from its task history.
 
-    Tasks that another scheduler or an earlier release created carry no slot state.
+    Tasks that another scheduler, such as Docker's, has created carry no slot state.
     """
     ended = sorted(
         (task for task in current if task is not head and ended_by_itself(task)), key=status_time

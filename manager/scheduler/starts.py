@@ -44,7 +44,6 @@ class Starter:
     Attributes:
         chooser: returns the service's node chooser, which most plans do not need.
         start_first: a task does not wait for the earlier ones in its slot.
-        may_prepare: a task that must wait may go to its node already, which then pulls the image.
         fixed: slots with a fixed address, which the earlier task has until it ends.
     """
 
@@ -54,7 +53,6 @@ class Starter:
     now: int
     chooser: Callable[[], NodeChooser]
     start_first: bool
-    may_prepare: bool
     fixed: Container[int] = ()
 
     def run(self, slots: Sequence[Slot]) -> None:
@@ -129,8 +127,6 @@ class Starter:
 
         It goes to its predecessor's node, where it may need that task's volumes or room.
         """
-        if not self.may_prepare:
-            return False
         reserving = self.view.tasks.reserving(slot.home) if slot.home else ()
         running = [task for task in slot.tasks if has_started(task) and self._may_be_running(task)]
         return any(has_anonymous_volumes(task) or task in reserving for task in running)
@@ -143,9 +139,9 @@ class Starter:
         may_start = self._may_start(slot, pending)
         if may_start:
             new.desired_state = TaskState.RUNNING
-        # A desired state cannot be lowered again, so a task whose desired state is RUNNING must
-        # stay unassigned for as long as it has to wait.
-        may_prepare = self.may_prepare and slot.key.number not in self.fixed
+        # A task that must wait may go to its node already, which then pulls the image. But a
+        # desired state cannot be lowered again, so a task that is to be RUNNING stays unassigned.
+        may_prepare = slot.key.number not in self.fixed
         is_prepared_first = new.desired_state is TaskState.READY and self._must_prepare(slot)
         takes_room = not self.start_first or is_prepared_first
         if slot.kept is not None and takes_room:

@@ -388,8 +388,8 @@ def _was_never_healthy(task: Task) -> bool:
         return False
     if status.reason or reason_of(status) is not TaskReason.RUN_FAILED:
         return True
-    # Compatibility with 0.9 and earlier: their nodes do not say when a task becomes healthy. One
-    # without a health check is healthy as soon as it has started.
+    # Docker nodes do not say when a task becomes healthy. One without a health check is healthy as
+    # soon as it has started.
     return container_of(task.spec).healthcheck.test[:1] not in ([], ["NONE"])
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from manager.cluster.features import lacks
+from manager.cluster.features import is_docker_node
 from manager.cluster.tasks import (
     ended_by_itself,
     has_completed_job,
@@ -31,7 +31,6 @@ from manager.scheduler.restarts import (
     has_run_to_end,
 )
 from manager.scheduler.slots import Slot
-from swarm.features import Feature
 from swarm.model import Node, SlotState, Task, TaskState
 from swarm.settings.local_data import holds_data
 from swarm.specs import restart_policy_of
@@ -115,7 +114,7 @@ class Upkeep:
         Docker's nodes report both alike, with an exit code.
         """
         node = self._view.nodes.get(task.node_id)
-        if node is None or lacks(node.description, Feature.HANDOVER):
+        if node is None or is_docker_node(node.description):
             return False
         return ended_by_itself(task) and has_run(task)
 

@@ -29,7 +29,7 @@ initial state for a move to another log, and ``recovery`` the one after a loss o
 """
 
 from manager.store.addresses import Address, AddressPool, Subnet, parse_address, parse_subnet
-from manager.store.claims import FIRST_AUTOMATIC_VNI, MIN_VNI, has_low_vni, holds_addresses, vnis_of
+from manager.store.claims import FIRST_AUTOMATIC_VNI, MIN_VNI, holds_addresses, vnis_of
 from manager.store.limits import TooLargeError
 from manager.store.log_format import MAX_CHANGES, StoreAction
 from manager.store.machine import RepeatedError
@@ -63,7 +63,6 @@ __all__ = [
     "View",
     "Watch",
     "begin_new_history",
-    "has_low_vni",
     "holds_addresses",
     "name_of",
     "parse_address",

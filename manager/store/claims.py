@@ -107,11 +107,6 @@ def holds_addresses(task: Task) -> bool:
     return task.status.state <= TaskState.RUNNING
 
 
-def has_low_vni(driver: Driver | None) -> bool:
-    """Return whether a driver's options have a VNI that managers before 0.11 refuse."""
-    return any(vni < FIRST_AUTOMATIC_VNI for vni in vnis_of(driver))
-
-
 def vnis_of(driver: Driver | None) -> tuple[int, ...]:
     """Return the VNIs in a driver's options, in order.
 

@@ -74,35 +74,19 @@ The event loop does nothing else while an entry is built or applied.
 MAX_ENTRY_BYTES = 1600 * 1024
 """Maximum size of a log entry, in bytes. It is below the Raft log's limit of 2 MiB."""
 
-FORMAT: Final = 0
-"""The base format number of log entries and snapshots.
+FORMAT: Final = 6
+"""The format number of log entries and snapshots, unless a transaction raises it.
 
-Increase it for a change that older managers would misinterpret, but only one release after they can
-read the new format (:mod:`swarm.release`).
+Stored data: formats 0 to 5 have the same encoding. Their numbers only say which settings were used.
 """
 
-FEATURES_FORMAT: Final = 1
-"""The log format number for swarms that have used a setting unknown to release 0.1.
+MAX_FORMAT: Final = 6
+"""The highest format number that this release reads.
 
-Compatibility with 0.6 and earlier: this number and the following ones stop a downgraded manager, so
-that it never leads and ignores a setting. A setting is accepted only if all managers support it
-(:mod:`swarm.features`).
+A change that the previous release would misread gets the next number. The transaction that makes it
+checks that all managers report its feature (:mod:`swarm.features`), and calls ``raise_format``. A
+manager that is downgraded afterwards then stops, instead of leading and ignoring the change.
 """
-
-SCHEDULING_FORMAT: Final = 2
-"""The log format number for swarms that have used ``Feature.SCHEDULING`` (since 0.3)."""
-
-ALLOWLISTS_FORMAT: Final = 3
-"""The log format number for swarms that have used an allowlist for a published port (since 0.4)."""
-
-PORT_RANGES_FORMAT: Final = 4
-"""The log format number for swarms that have used ``Feature.PORT_RANGES`` (since 0.5)."""
-
-LEASES_FORMAT: Final = 5
-"""The log format number for swarms in which a scheduler has acquired a lease (since 0.7)."""
-
-LOW_VNIS_FORMAT: Final = 6
-"""The log format number for swarms that have had a VNI below 4096 (since 0.11)."""
 
 NetworkOf: TypeAlias = Callable[[str], Network | None]
 """A function that looks up a stored network by its ID."""
@@ -275,7 +259,7 @@ def check_format(number: int) -> None:
 
     The manager must then stop. If it skipped unreadable entries, its state would diverge.
     """
-    if number > LOW_VNIS_FORMAT:
+    if number > MAX_FORMAT:
         raise InvariantError(
             f"a newer release has written the managers' log (format {number}), which Overswarm "
             f"{version()} cannot read: install the other managers' release on this node"

@@ -11,7 +11,6 @@ from manager.store.addresses import IN_PROGRESS, AddressPool
 from manager.store.claims import UniqueKey
 from manager.store.log_format import (
     FORMAT,
-    LEASES_FORMAT,
     MAX_CHANGES,
     MAX_ID_BYTES,
     MAX_TRANSACTION_BYTES,
@@ -257,7 +256,7 @@ class Transaction(View):
         self._taken.append((pool, number))
 
     def raise_format(self, number: int) -> None:
-        """Raise the log's format, so that managers that would ignore a setting refuse the log."""
+        """Raise the log's format, so that managers that would misread this change stop."""
         self._format = max(self._format, number)
 
     @contextmanager
@@ -339,8 +338,6 @@ class Transaction(View):
                 f"a transaction may hold at most {MAX_CHANGES} changes; split it into several"
             )
         self._state.change(old, new, self.now, self._undo)
-        if table is TableId.LEASE:
-            self.raise_format(LEASES_FORMAT)
         item = new or old
         assert item is not None  # noqa: S101  # one of the two exists
         seen_index = seen_transaction = 0

@@ -18,7 +18,7 @@ def is_scheduled(status: JobStatus) -> bool:
 def last_success(status: JobStatus) -> int | None:
     """Return the time of a job's last successful run, or None if none is recorded.
 
-    Compatibility with 0.3 and earlier: only the start of the last run was recorded.
+    Stored data: before 0.4, only the start of the last run was recorded.
     """
     if status.last_success is None and status.last_result == COMPLETED and not status.running:
         return status.last_execution

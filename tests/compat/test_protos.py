@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +12,21 @@ from support import node_scheduler
 from support.lab.releases import LAST, PROJECT
 
 from swarmctl.cli.main import invoke
+
+RULES = {
+    "version": "v1",
+    "breaking": {
+        "use": ["FILE", "FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED"],
+        "except": ["FIELD_NO_DELETE"],
+        # Compatibility with 0.13: it declares two services that none of its nodes calls.
+        "ignore_only": {
+            "FILE_NO_DELETE": ["swarm/api/overswarm/v1/presence.proto"],
+            "SERVICE_NO_DELETE": ["swarm/api/overswarm/v1/raft.proto"],
+            "MESSAGE_NO_DELETE": ["swarm/api/overswarm/v1/raft.proto"],
+        },
+    },
+}
+"""A field may go if its number is reserved."""
 
 
 def run(*command, **options):
@@ -52,7 +68,15 @@ def test_buf_finds_no_breaking_change_since_the_last_release(protos, tmp_path):
     archive = run("git", "archive", "--prefix=released/swarm/api/", f"{LAST}:proto", cwd=PROJECT)
     run("tar", "-x", input=archive, cwd=tmp_path)
     programs = run("bash", PROJECT / "deploy/prepare-programs.sh", "buf").decode().strip()
-    breaking = (Path(programs, "buf"), "breaking", "protos", "--against", "released")
+    breaking = (
+        Path(programs, "buf"),
+        "breaking",
+        "protos",
+        "--against",
+        "released",
+        "--config",
+        json.dumps(RULES),
+    )
     run(*breaking, cwd=tmp_path)
 
     scheduler = protos / "swarm/api/overswarm/v1/scheduler.proto"

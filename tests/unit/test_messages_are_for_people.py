@@ -1,4 +1,4 @@
-"""Only the code for older releases looks into the message or error of a task or update."""
+"""Only one module looks into the message or error of a task or update."""
 
 import re
 from pathlib import Path

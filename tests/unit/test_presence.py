@@ -10,7 +10,7 @@ MESSAGES = {Presence.STOPPED: RESTART_NOTICE, Presence.CUT_OFF: MASS_LOSS}
 
 
 @pytest.mark.parametrize("presence", [each for each in Presence if each is not Presence.GONE])
-def test_the_state_that_an_older_manager_stored_is_read_back(presence):
+def test_a_status_without_a_presence_is_read_from_its_state_and_message(presence):
     status = NodeStatus(state=MEANINGS[presence].shown_as, message=MESSAGES.get(presence, "why"))
     assert presence_of(Node(status=status)) is presence
 

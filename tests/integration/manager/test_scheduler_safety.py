@@ -16,7 +16,6 @@ from manager.clock import Clock
 from manager.cluster import scheduler_leases
 from manager.cluster.changes import BATCH_SIZE
 from manager.dispatcher.keepers import Keepers
-from manager.store.log_format import LEASES_FORMAT
 from swarm.api import codec
 from swarm.api.docker.swarmkit import control_pb2, specs_pb2
 from swarm.api.overswarm.v1 import scheduler_pb2 as pb
@@ -211,10 +210,8 @@ class TestRetries:
 
 class TestLeases:
     async def test_a_lease_has_one_holder_until_it_is_released(self, site):
-        assert site.swarm.view.log_format < LEASES_FORMAT
         cluster = site.swarm.cluster
         (lease,) = filter(None, await asyncio.gather(*(site.acquire() for _ in range(5))))
-        assert site.swarm.view.log_format >= LEASES_FORMAT
         assert await site.acquire("other")
         for _ in range(3):
             site.offset += LEASE // 2
@@ -435,7 +432,7 @@ class TestRenewal:
                 await client.renew_certificate(old.cert_pem)
         assert old.cert_path.read_bytes() == old.cert_pem
         assert "cannot renew" not in caplog.text, "the library must not try"
-        with pytest.raises(CertificateError):  # the check by which managers of 0.7 refuse it
+        with pytest.raises(CertificateError):  # the check that precedes a renewal
             verify_chain(old.cert_pem, old.root_pem, datetime.now(UTC))
 
     async def test_a_failure_to_save_is_logged_and_retried(self, site, caplog, monkeypatch):

@@ -250,19 +250,18 @@ def test_a_host_that_is_reachable_again_stops_its_replaced_tasks(swarm):
     assert seconds_until(swarm.world, lambda: signalled(swarm)) < 7
 
 
-@pytest.mark.parametrize("lease", [0, 45])
-def test_an_older_node_gets_its_lease_but_no_orders(healthy, lease):
-    healthy.older.add("n5")
-    healthy.stop_daemon("n5", lease)
+def test_a_node_without_a_keeper_gets_its_lease_but_no_orders(healthy):
+    healthy.without_keeper.add("n5")
+    healthy.stop_daemon("n5")
     assert 45 < seconds_until(healthy.world, lambda: elsewhere(healthy) == 5) < 50
     assert not signalled(healthy)
 
 
-def test_a_lease_that_an_older_leader_has_stored_does_not_outlive_its_node(healthy):
-    healthy.older.add("n5")
+def test_a_stored_lease_does_not_outlive_a_node_without_a_keeper(healthy):
+    healthy.without_keeper.add("n5")
     healthy.stop_daemon("n5")
     healthy.resign()
-    lease = model.NodeLease(stopping={"gone": 10}, staying=(container_on(healthy, "n5").task.id,))
+    lease = model.NodeLease()
     down = model.NodeStatus(state=NodeState.DOWN, lease=lease)
     healthy.world.edit_node("n5", lambda it: replace(it, status=down))
     healthy.lead()

@@ -1,4 +1,4 @@
-"""The scheduler finishes the updates that the real scheduler of 0.9.0 has begun."""
+"""Stored data: the scheduler finishes the updates that the real scheduler of 0.9.0 has begun."""
 
 import json
 import subprocess
@@ -19,9 +19,8 @@ runpy.run_module("support.managers.scheduling.upgrades", run_name="__main__")
 
 WORKERS = (
     {},
-    dict.fromkeys(("n1", "n2", "n3"), Worker.V0_9),
     dict.fromkeys(("n1", "n2", "n3"), Worker.DOCKER),
-    {"n1": Worker.V0_9, "n2": Worker.DOCKER},
+    {"n2": Worker.DOCKER},
 )
 
 

@@ -32,10 +32,6 @@ class Server:
     async def start(self):
         asyncio.get_running_loop().host.manager.server = self  # the last one checks certificates
 
-    async def wait_for_termination(self):
-        """Compatibility with 0.9 and earlier: their managers wait here."""
-        await asyncio.Event().wait()
-
     async def stop(self, _):
         """Its connections end with the process."""
 

@@ -6,6 +6,7 @@ from manager.cluster.networks import create_network
 from manager.cluster.tasks import attach_container, delete_task
 from swarm import model
 from swarm.contract import AGENT_VERSION_LABEL
+from swarm.release import version
 
 
 def prepare(replicas, *, is_docker=False, availability=model.NodeAvailability.ACTIVE):
@@ -17,7 +18,7 @@ def prepare(replicas, *, is_docker=False, availability=model.NodeAvailability.AC
         ipam=model.IPAMOptions(configs=subnets),
     )
     engine = model.EngineDescription(
-        labels={} if is_docker else {AGENT_VERSION_LABEL: "0.6.0"},
+        labels={} if is_docker else {AGENT_VERSION_LABEL: version()},
         plugins=(model.PluginDescription(type="Network", name="overlay"),),
     )
     node = model.Node(

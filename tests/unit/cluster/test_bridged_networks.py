@@ -7,29 +7,22 @@ from support.managers.scheduling.queries import deploy, load
 from support.managers.scheduling.simulated_swarm import running_world
 
 from manager.cluster.networks import create_network
-from manager.cluster.policy import set_policy, why_unfit
-from manager.cluster.tasks import attach_container
+from manager.cluster.policy import set_policy
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.contract import LAYER2_OPTION as L2
-from swarm.errors import InvalidArgumentError, PreconditionError
-from swarm.features import FEATURES_LABEL, SUPPORTED, Feature
+from swarm.errors import InvalidArgumentError
+from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.model import (
     Annotations,
     Driver,
     EngineDescription,
     NetworkAttachmentConfig,
     NetworkSpec,
-    Node,
-    NodeDescription,
-    NodeRole,
     PluginDescription,
 )
+from swarm.release import version
 
-CURRENT = {AGENT_VERSION_LABEL: "0.6.0", FEATURES_LABEL: SUPPORTED}
-OLD = {
-    AGENT_VERSION_LABEL: "0.5.0",
-    FEATURES_LABEL: SUPPORTED.replace(Feature.BRIDGED_NETWORKS, ""),
-}
+CURRENT = {AGENT_VERSION_LABEL: version(), FEATURES_LABEL: SUPPORTED}
 PLUGINS = (
     PluginDescription(type="Network", name="overlay"),
     PluginDescription(type="Runtime", name="container"),
@@ -43,12 +36,6 @@ def create(tx, options=(), labels=(), **more):
         **more,
     )
     return create_network(tx, spec, network_id="lanid")
-
-
-def add_node(replicas, labels, role):
-    engine = EngineDescription(labels=labels, plugins=PLUGINS)
-    node = Node(id="n", role=role, description=NodeDescription(hostname="n", engine=engine))
-    replicas.transact(lambda tx: tx.create(node))
 
 
 def stored(replicas, **settings):
@@ -87,27 +74,9 @@ def test_a_policy_cannot_be_added_later(replicas, mode, targets):
         replicas.transact(lambda tx: set_policy(tx, "lanid", mode, targets))
 
 
-def test_all_managers_must_know_the_option(replicas):
-    add_node(replicas, OLD, NodeRole.MANAGER)
-    with pytest.raises(PreconditionError, match=r"overswarm.l2 .*\(n runs Overswarm 0.5.0\)"):
-        stored(replicas)
-    network = stored(replicas, options={L2: "false"})
-    assert not why_unfit(NodeDescription(engine=EngineDescription(labels=OLD)), [network])
-
-
-def test_an_older_worker_gets_no_standalone_container(replicas):
-    add_node(replicas, OLD, NodeRole.WORKER)
-    stored(replicas, attachable=True)
-    config = NetworkAttachmentConfig(target="lan")
-    with pytest.raises(PreconditionError, match=r"0\.5\.0, which cannot join bridged network lan"):
-        replicas.transact(
-            lambda tx: attach_container(tx, config, node_id="n", container_id="c", task_id="t")
-        )
-
-
-def test_tasks_go_to_current_nodes_and_docker_engines():
+def test_tasks_go_to_our_nodes_and_docker_engines():
     with running_world() as world:
-        for node_id, labels in {"n1": CURRENT, "n2": OLD, "n3": {}}.items():
+        for node_id, labels in {"n1": CURRENT, "n2": CURRENT, "n3": {}}.items():
             engine = EngineDescription(labels=labels, plugins=PLUGINS)
             world.edit_node(
                 node_id,
@@ -115,7 +84,7 @@ def test_tasks_go_to_current_nodes_and_docker_engines():
             )
         world.write(create)
         world.run(2)
-        spec = world.spec("web", replicas=4)
+        spec = world.spec("web", replicas=3)
         task = replace(spec.task, networks=(NetworkAttachmentConfig(target="lanid"),))
         deploy(world, replace(spec, task=task))
-        assert load(world) == {"n1": 2, "n3": 2}
+        assert load(world) == {"n1": 1, "n2": 1, "n3": 1}

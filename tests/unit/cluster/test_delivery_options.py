@@ -20,6 +20,7 @@ from swarm.model import (
     Node,
     NodeDescription,
 )
+from swarm.release import version
 from swarm.settings.network_options import MAX_ITEMS, MAX_RATE, Scope, parse_options
 
 SUBNET = IPAMConfig(subnet="10.5.0.0/24", range="10.5.0.0/25")
@@ -113,16 +114,12 @@ def test_subnets_avoid_the_prefixes_of_gateways(replicas):
         {"routes": "::/0 via a"},
     ],
 )
-@pytest.mark.parametrize(
-    ("labels", "reason"),
-    [({}, "w1 runs a Docker engine"), ({AGENT_VERSION_LABEL: "0.1.0"}, "w1 runs Overswarm 0.1.0")],
-)
-def test_nodes_that_cannot_honour_an_option_are_named(replicas, options, labels, reason):
-    current = {AGENT_VERSION_LABEL: "0.2.0", FEATURES_LABEL: SUPPORTED}
-    for name, each in (("m1", current), ("w1", labels)):
+def test_nodes_that_cannot_honour_an_option_are_named(replicas, options):
+    current = {AGENT_VERSION_LABEL: version(), FEATURES_LABEL: SUPPORTED}
+    for name, each in (("m1", current), ("w1", {})):
         description = NodeDescription(hostname=name, engine=EngineDescription(labels=each))
         node = Node(id=name, description=description)
         replicas.transact(lambda tx, node=node: tx.create(node))
-    with pytest.raises(PreconditionError, match=rf"option overswarm.* \({reason}\)"):
+    with pytest.raises(PreconditionError, match=r"option overswarm.* \(w1 runs a Docker engine\)"):
         create(replicas, options, SUBNET, ipv6_enabled=True)
     create(replicas, {}, SUBNET)

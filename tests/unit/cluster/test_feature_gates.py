@@ -12,7 +12,6 @@ import pytest
 from compat import surface
 from support.managers.scheduling.services import labelled, make_spec
 
-from manager.cluster.file_versions import update_file
 from manager.cluster.networks import create_network
 from manager.cluster.services import create_service
 from swarm import model
@@ -24,8 +23,9 @@ from swarm.release import version
 from swarm.settings.labels import SETTINGS
 
 RELEASED = set(surface.RECORDED.read_text().splitlines())
-SUBNET = model.IPAMOptions(configs=(model.IPAMConfig(subnet="10.5.0.0/24"),))
-NIGHTLY = {"overswarm.schedule": "0 3 * * *"}
+SUBNET = model.IPAMOptions(
+    configs=(model.IPAMConfig(subnet="10.5.0.0/24"), model.IPAMConfig(subnet="fd05::/64"))
+)
 PORT = model.PortConfig(target_port=80, published_port=8080, publish_mode=model.PublishMode.HOST)
 
 
@@ -34,6 +34,7 @@ def network(tx, labels, options=None):
         annotations=model.Annotations(name="net", labels=labels),
         driver_config=model.Driver(name="overlay", options=options or {}),
         ipam=SUBNET,
+        ipv6_enabled=True,
     )
     create_network(tx, spec, network_id="net")
 
@@ -50,30 +51,17 @@ def service(tx, labels):
     create_service(tx, spec, service_id="web")
 
 
-def job(tx, labels):
-    create_service(tx, labelled(make_spec("web", "job"), NIGHTLY | labels), service_id="web")
-
-
-def config(tx, labels):
-    spec = labelled(model.ConfigSpec(annotations=model.Annotations(name="conf")), labels)
-    stored = tx.create(model.Config(id="c", spec=replace(spec, data=b"old")))
-    update_file(tx, stored, replace(spec, data=b"new"), new_id="d")
-
-
 class Gate(NamedTuple):
     """A way to use a setting, and the feature that it needs.
 
     Attributes:
         use: stores an object that has the setting.
-        on_workers: whether workers need the feature too. Otherwise only managers do, because they
-            implement the setting, or keep its tasks away from workers that lack it.
         suffix: completes the key of a family of labels.
     """
 
     use: Callable[..., None]
     value: str
     feature: Feature
-    on_workers: bool = True
     suffix: str = ""
 
 
@@ -82,38 +70,40 @@ GATES = {
     "overswarm.multicast.rate": Gate(option, "5", Feature.MULTICAST),
     "overswarm.floating": Gate(option, "10.5.0.9", Feature.FLOATING_ADDRESSES),
     "overswarm.routes": Gate(option, "192.168.0.0/24 via vpn", Feature.GATEWAYS),
-    "overswarm.l2": Gate(option, "true", Feature.BRIDGED_NETWORKS, on_workers=False),
-    "overswarm.policy": Gate(network, "enforce", Feature.POLICY, on_workers=False),
-    "overswarm.outbound": Gate(service, "none", Feature.POLICY, on_workers=False),
     "overswarm.publish": Gate(service, "10.9.0.0/16", Feature.PUBLISH_ADDRESSES),
     "overswarm.clients": Gate(service, "none", Feature.CLIENT_LISTS),
-    "overswarm.vip": Gate(service, "10.5.0.50", Feature.FIXED_ADDRESSES),
-    "overswarm.address": Gate(service, "10.5.0.60", Feature.FIXED_ADDRESSES, suffix=".1"),
+    "overswarm.vip": Gate(service, "fd05::50", Feature.FIXED_ADDRESSES),
+    "overswarm.address": Gate(service, "fd05::60", Feature.FIXED_ADDRESSES, suffix=".1"),
     "overswarm.discovery": Gate(service, "early", Feature.TASK_NAMES),
-    "overswarm.interface-names": Gate(service, "docker", Feature.INTERFACE_NAMES),
     "overswarm.srv": Gate(service, "80", Feature.TASK_NAMES, suffix=".http"),
-    "overswarm.sticky": Gate(service, "true", Feature.SCHEDULING, on_workers=False),
-    "overswarm.devices": Gate(service, "/dev/fuse", Feature.SCHEDULING, on_workers=False),
-    "overswarm.privileged": Gate(service, "true", Feature.SCHEDULING, on_workers=False),
-    "overswarm.schedule": Gate(job, "0 4 * * *", Feature.SCHEDULING, on_workers=False),
-    "overswarm.schedule.timeout": Gate(job, "1h", Feature.JOB_CONTROLS, on_workers=False),
-    "overswarm.schedule.paused": Gate(job, "true", Feature.JOB_CONTROLS, on_workers=False),
-    "overswarm.updatable": Gate(config, "true", Feature.SCHEDULING, on_workers=False),
 }
 """The gate of each setting, by its key. A spec field's key is its full name in ``proto/``."""
 
 RELEASED_UNGATED = "it was released without a gate, and a new refusal would break programs"
+MANAGERS = "the managers implement it, and those of the last release do too"
+PLACEMENT = "the managers keep its tasks away from Docker Swarm nodes"
 
 UNGATED = {
-    "overswarm.affinity": "every release has it",
-    "overswarm.prefer": "every release has it",
-    "overswarm.weight": "every release has it",
+    "overswarm.affinity": MANAGERS,
+    "overswarm.prefer": MANAGERS,
+    "overswarm.weight": MANAGERS,
+    "overswarm.sticky": MANAGERS,
+    "overswarm.schedule": MANAGERS,
+    "overswarm.schedule.timeout": MANAGERS,
+    "overswarm.schedule.paused": MANAGERS,
+    "overswarm.schedule.timezone": MANAGERS,
+    "overswarm.updatable": MANAGERS,
+    "overswarm.policy": PLACEMENT,
+    "overswarm.allow": PLACEMENT,
+    "overswarm.outbound": PLACEMENT,
+    "overswarm.devices": PLACEMENT,
+    "overswarm.privileged": PLACEMENT,
     "overswarm.grace": "every release has it",
-    "overswarm.allow": "it has no effect without overswarm.policy, which is as old",
-    "overswarm.schedule.timezone": "it has no effect without overswarm.schedule, which is as old",
-    "overswarm.health": "older nodes use Swarm's health checks, and 'swarm deploy' says so",
-    "overswarm.discovery.fallback": "older nodes wait for health, and 'swarm deploy' says so",
-    "overswarm.shared-mounts": "it only lifts a refusal, which older nodes do not have",
+    "overswarm.l2": "Docker Swarm nodes bridge every network",
+    "overswarm.interface-names": "Docker Swarm nodes always use Docker's names",
+    "overswarm.health": "Docker Swarm nodes use their health checks, and 'swarm deploy' says so",
+    "overswarm.discovery.fallback": "Docker Swarm nodes wait for health; 'swarm deploy' says so",
+    "overswarm.shared-mounts": "it only lifts a refusal, which Docker does not have",
     "overswarm.private-files": "only swarm deploy reads it, and checks the nodes",
     "overswarm.discard-images": "it only skips a wait",
     "overswarm.scheduler": RELEASED_UNGATED,
@@ -170,16 +160,8 @@ def test_a_new_setting_needs_a_new_feature():
     assert [key for key, gate in new.items() if f"feature {gate.feature}" in RELEASED] == []
 
 
+@pytest.mark.parametrize("hostname", ["m1", "w1"])
 @pytest.mark.parametrize("key", GATES)
-def test_a_manager_without_the_feature_prevents_the_setting(replicas, key):
-    with refused(key, "m1"):
-        use(replicas, key, lacking_on="m1")
-
-
-@pytest.mark.parametrize("key", GATES)
-def test_a_worker_without_the_feature_prevents_only_settings_for_all_nodes(replicas, key):
-    if GATES[key].on_workers:
-        with refused(key, "w1"):
-            use(replicas, key, lacking_on="w1")
-    else:
-        use(replicas, key, lacking_on="w1")
+def test_a_node_without_the_feature_prevents_the_setting(replicas, key, hostname):
+    with refused(key, hostname):
+        use(replicas, key, lacking_on=hostname)

@@ -8,8 +8,8 @@ from swarm.errors import PreconditionError
 from swarm.features import FEATURES_LABEL, SUPPORTED, Feature
 from swarm.model import EngineDescription, Node, NodeDescription
 
-CURRENT = {AGENT_VERSION_LABEL: "0.2.0", FEATURES_LABEL: SUPPORTED}
-OLD = {AGENT_VERSION_LABEL: "0.1.0"}
+CURRENT = {AGENT_VERSION_LABEL: "2.5.0", FEATURES_LABEL: SUPPORTED}
+OLD = {AGENT_VERSION_LABEL: "2.4.0"}
 
 
 def node(name, labels):
@@ -22,8 +22,8 @@ def node(name, labels):
     [
         (CURRENT, None),
         ({**CURRENT, FEATURES_LABEL: "from-the-future,policy"}, None),
-        ({**CURRENT, FEATURES_LABEL: "multicast,policy2"}, "runs Overswarm 0.2.0"),
-        (OLD, "runs Overswarm 0.1.0"),
+        ({**CURRENT, FEATURES_LABEL: "multicast,policy2"}, "runs Overswarm 2.5.0"),
+        (OLD, "runs Overswarm 2.4.0"),
         ({}, "runs a Docker engine"),
         ({FEATURES_LABEL: SUPPORTED}, "runs a Docker engine"),
     ],
@@ -33,10 +33,8 @@ def test_why_a_node_lacks_a_feature(labels, reason):
 
 
 @pytest.mark.parametrize("feature", Feature)
-def test_this_release_has_every_feature_except_the_stop_lists(feature):
-    """A leader of 0.7 would expect a node with that feature to stop tasks by itself."""
-    is_lacking = lacks(node("a", CURRENT).description, feature) is not None
-    assert is_lacking == (feature is Feature.STOP_LEASE)
+def test_this_release_has_every_feature(feature):
+    assert lacks(node("a", CURRENT).description, feature) is None
 
 
 def test_the_refusal_names_three_nodes_and_counts_the_rest():
@@ -46,6 +44,6 @@ def test_the_refusal_names_three_nodes_and_counts_the_rest():
     with pytest.raises(PreconditionError) as refusal:
         require_feature(nodes, Feature.MULTICAST, "multicast")
     assert (
-        "(b runs Overswarm 0.1.0, c runs a Docker engine, d runs a Docker engine, "
-        "and 2 more): upgrade"
+        "(b runs Overswarm 2.4.0, c runs a Docker engine, d runs a Docker engine, "
+        "and 2 more): migrate"
     ) in str(refusal.value)

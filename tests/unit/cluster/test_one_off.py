@@ -32,15 +32,16 @@ from swarm.model import (
     SlotHome,
     TaskState,
 )
+from swarm.release import version
 from swarm.scheduler.model import TaskPlacement
 from swarm.settings.one_off import ONE_OFF_LABEL, origin_of
 
-OLD = {AGENT_VERSION_LABEL: "0.5.0", FEATURES_LABEL: SUPPORTED.replace("one-off", "")}
+DOCKER = {"vendor": "docker"}
 
 
 def add_node(replicas, name, labels=None, role=NodeRole.WORKER):
     engine = EngineDescription(
-        labels=labels or {AGENT_VERSION_LABEL: "0.6.0", FEATURES_LABEL: SUPPORTED},
+        labels=labels or {AGENT_VERSION_LABEL: version(), FEATURES_LABEL: SUPPORTED},
         plugins=(PluginDescription(type="Network", name="overlay"),),
     )
     node = Node(
@@ -190,18 +191,15 @@ def test_only_writers_of_the_same_files_count(replicas):
     assert len(warnings_for(replicas, "db", has_command=False)) == 1
 
 
-def test_an_older_release_never_gets_the_task(replicas):
-    add_node(replicas, "old", OLD)
+def test_a_docker_node_never_gets_the_task(replicas):
+    add_node(replicas, "old", DOCKER)
     add_service(replicas, nodes=["old"])
     add_service(replicas, "web", volume="")
-    with pytest.raises(PreconditionError, match=r"node old, which runs Overswarm 0\.5\.0"):
+    with pytest.raises(PreconditionError, match="node old, which runs a Docker engine"):
         job_for(replicas, "db")
     job = job_for(replicas, "web")
     with pytest.raises(PlacementError, match="cannot run one-off tasks"):
         place(replicas, job.id, "old")
-    add_node(replicas, "manager", OLD, NodeRole.MANAGER)
-    with pytest.raises(PreconditionError, match=r"manager runs Overswarm 0\.5\.0"):
-        job_for(replicas, "web")
 
 
 @pytest.mark.parametrize(

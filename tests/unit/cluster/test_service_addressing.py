@@ -22,22 +22,20 @@ from manager.cluster.services import (
 )
 from manager.cluster.tasks import is_current
 from manager.rpc.ports import PortFeeds
-from manager.store.log_format import ALLOWLISTS_FORMAT, FEATURES_FORMAT, PORT_RANGES_FORMAT
 from swarm import model
-from swarm.api.overswarm.v1 import store_pb2
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.docker.predefined import PREDEFINED
 from swarm.errors import ConflictError, ExhaustedError, InvalidArgumentError, PreconditionError
 from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.model import NetworkAttachmentConfig, PortConfig, PortProtocol, PublishMode, TaskState
+from swarm.release import version
 from swarm.scheduler.model import RefusalReason, TaskPlacement
 from swarm.settings import addressing
 from swarm.settings.allowlists import MAX_CLIENTS
 
 PORT = PortConfig(target_port=80, published_port=8080)
 HOST_PORT = replace(PORT, publish_mode=PublishMode.HOST)
-CURRENT = {AGENT_VERSION_LABEL: "0.2.0", FEATURES_LABEL: SUPPORTED}
-PREVIOUS = {AGENT_VERSION_LABEL: "0.1.0"}
+CURRENT = {AGENT_VERSION_LABEL: version(), FEATURES_LABEL: SUPPORTED}
 ENGINE = {}
 
 
@@ -312,21 +310,18 @@ SETTINGS = [
 
 
 @pytest.mark.parametrize("labels", SETTINGS)
-@pytest.mark.parametrize(
-    ("old", "why"), [(PREVIOUS, "Overswarm 0.1.0"), (ENGINE, "a Docker engine")]
-)
-def test_a_setting_and_a_node_without_its_feature_exclude_each_other(swarm, labels, old, why):
+def test_a_setting_and_a_docker_node_exclude_each_other(swarm, labels):
     swarm.node("new", None)
-    assert not why_refused(swarm.view, "new", description("new", old))
+    assert not why_refused(swarm.view, "new", description("new", ENGINE))
     swarm.put(labels)
-    for node in ("new", "n1"):  # it joins, or was downgraded
-        reason = why_refused(swarm.view, node, description(node, old))
-        assert f"{node} runs {why}, which does not support label overswarm." in reason
+    for node in ("new", "n1"):  # it joins, or has returned to Docker
+        reason = why_refused(swarm.view, node, description(node, ENGINE))
+        assert f"{node} runs a Docker engine, which does not support label overswarm." in reason
         assert not why_refused(swarm.view, node, description(node, CURRENT))
-    swarm.node("old", old)  # managers of the previous release have let it in
-    assert not why_refused(swarm.view, "old", description("old", old))
-    assert f"old runs {why}" in swarm.place(1, node="old").message
-    with pytest.raises(PreconditionError, match=f"old runs {why}"):
+    swarm.node("old", ENGINE)  # Docker's managers have let it in
+    assert not why_refused(swarm.view, "old", description("old", ENGINE))
+    assert "old runs a Docker engine" in swarm.place(1, node="old").message
+    with pytest.raises(PreconditionError, match="old runs a Docker engine"):
         swarm.put(labels)
 
 
@@ -334,17 +329,6 @@ def test_engines_honour_fixed_ipv4_addresses(swarm):
     swarm.node("engine", ENGINE)
     swarm.put({"vip": "10.1.0.10", "address.1": "10.1.0.11"})
     assert swarm.place(1, node="engine").networks["blue"][0] == "10.1.0.11/28"
-
-
-def test_the_first_use_of_a_setting_closes_the_log_to_the_previous_release(swarm):
-    def snapshot_format():
-        return store_pb2.StoreSnapshot.FromString(swarm.replicas.machines[0].snapshot()).format
-
-    swarm.put({"discovery": "healthy"})
-    assert snapshot_format() == 0
-    swarm.put({"publish": "127.0.0.1"})
-    swarm.replicas.restore()
-    assert snapshot_format() == FEATURES_FORMAT
 
 
 def addresses(count):
@@ -391,17 +375,14 @@ def test_a_typo_in_place_of_an_allowlist_does_not_open_the_port(swarm, typo):
         swarm.put({"clients": typo})
 
 
-def test_an_allowlist_replaces_no_task_and_excludes_older_managers(swarm):
+def test_an_allowlist_replaces_no_task(swarm):
     stored = spec({"clients": "acme", "clients.vip": "gold"})  # These are no allowlists.
     swarm.transact(lambda tx: create_service(tx, stored, service_id="db"))
     swarm.place(1)
     (task,) = swarm.view.tasks
-    assert swarm.view.log_format < FEATURES_FORMAT
     for labels in ({"clients": addresses(MAX_CLIENTS)}, {"clients.8080": "none"}, {}):
         service = swarm.put(labels)
         assert (is_current(service, task), service.update_status) == (True, None)
-    snapshot = store_pb2.StoreSnapshot.FromString(swarm.replicas.machines[0].snapshot())
-    assert snapshot.format == ALLOWLISTS_FORMAT
 
 
 def test_nodes_get_the_most_specific_list_and_the_ports_of_outdated_tasks(swarm):
@@ -448,14 +429,12 @@ def test_the_narrowest_range_decides(swarm):
 
 
 @pytest.mark.parametrize(("labels", "count"), [({}, 1025), ({"clients.10000-10001": "none"}, 2)])
-def test_ranges_and_older_nodes_exclude_each_other(swarm, labels, count):
-    older = {AGENT_VERSION_LABEL: "0.4.0", FEATURES_LABEL: SUPPORTED.replace("port-ranges", "")}
+def test_ranges_and_docker_nodes_exclude_each_other(swarm, labels, count):
     swarm.put(labels, ports=port_range(count))
-    assert swarm.view.log_format >= PORT_RANGES_FORMAT
-    assert "0.4.0" in why_refused(swarm.view, "n1", description("n1", older))
-    swarm.node("old", older)
+    assert "a Docker engine" in why_refused(swarm.view, "n1", description("n1", ENGINE))
+    swarm.node("old", ENGINE)
     swarm.put({}, ports=port_range(1024))
-    with pytest.raises(PreconditionError, match="old runs Overswarm"):
+    with pytest.raises(PreconditionError, match="old runs a Docker engine"):
         swarm.put(labels, ports=port_range(count))
 
 

@@ -14,10 +14,11 @@ from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.images import config, reference
 from swarm.images.reference import IMAGES_LABEL, Reference
 from swarm.model import EngineDescription, NodeDescription
+from swarm.release import version
 from swarmctl.cli.services.images import resolve
 
 WEB = Reference("shop/web", "amd64", "db" * 32)
-CURRENT = {AGENT_VERSION_LABEL: "0.5.0", FEATURES_LABEL: SUPPORTED, IMAGES_LABEL: "amd64"}
+CURRENT = {AGENT_VERSION_LABEL: version(), FEATURES_LABEL: SUPPORTED, IMAGES_LABEL: "amd64"}
 
 
 def test_only_a_complete_reference_is_accepted():
@@ -53,7 +54,6 @@ def test_a_malformed_config_is_refused(data):
     [
         (CURRENT, ""),
         ({**CURRENT, IMAGES_LABEL: "arm64"}, "cannot run an image for amd64"),
-        ({AGENT_VERSION_LABEL: "0.4.0"}, "runs Overswarm 0.4.0"),
         ({}, "runs a Docker engine"),
     ],
 )

@@ -9,10 +9,9 @@ from support.managers.scheduling.simulated_swarm import running_world
 from manager.cluster.networks import create_network
 from manager.cluster.placement import place_tasks
 from manager.cluster.policy import check_service_policy, set_policy
-from manager.cluster.services import remove_service, update_service
+from manager.cluster.services import remove_service
 from manager.cluster.tasks import attach_container
 from manager.rpc.policies import PolicyFeed
-from swarm.api.docker.swarmkit import specs_pb2
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import InvalidArgumentError, SwarmError
 from swarm.features import FEATURES_LABEL, SUPPORTED
@@ -25,8 +24,8 @@ from swarm.model import (
     NetworkSpec,
     PluginDescription,
     ServiceSpec,
-    TaskSpec,
 )
+from swarm.release import version
 from swarm.scheduler.model import TaskPlacement
 from swarm.settings.policy import ALLOW, OUTBOUND, label_digest
 
@@ -35,15 +34,15 @@ PLUGINS = (
     PluginDescription(type="Runtime", name="container"),
 )
 ENGINES = {
-    "n1": {AGENT_VERSION_LABEL: "0.2.0", FEATURES_LABEL: SUPPORTED},
-    "n2": {AGENT_VERSION_LABEL: "0.1.0"},
+    "n1": {AGENT_VERSION_LABEL: version(), FEATURES_LABEL: SUPPORTED},
+    "n2": {},
     "n3": {},
 }
 
 
 @pytest.fixture
 def world():
-    """A current node, a first-release node and a Docker engine, and the open network ``net``."""
+    """One of our nodes, two Docker engines, and the open network ``net``."""
     with running_world() as world:
         for node_id, labels in ENGINES.items():
             engine = EngineDescription(labels=labels, plugins=PLUGINS)
@@ -94,7 +93,7 @@ def test_a_task_says_why_it_waits_and_starts_when_the_network_stops_enforcing(wo
     set_mode(world, "enforce")
     world.set_label("n1", "no")
     deploy(world, on_net(world.spec("web", constraints=["node.labels.ok==yes"])))
-    assert "it runs Overswarm 0.1.0, which cannot enforce the policy" in reasons(world)[0]
+    assert "it runs a Docker engine, which cannot enforce the policy" in reasons(world)[0]
     set_mode(world, "audit")
     assert len(running(world)) == 1
 
@@ -105,13 +104,13 @@ def test_standalone_containers_of_such_nodes_are_refused(world):
     error = write(
         world, lambda tx: attach_container(tx, config, node_id="n2", container_id="c", task_id="t")
     )
-    assert "runs Overswarm 0.1.0, which cannot enforce the policy of network net" in str(error)
+    assert "runs a Docker engine, which cannot enforce the policy of network net" in str(error)
 
 
 def test_a_network_with_containers_on_such_nodes_can_only_audit(world):
     deploy(world, on_net(world.spec("web", replicas=3)))
     assert isinstance(set_mode(world, "audit"), Network)
-    assert "(n2 runs Overswarm 0.1.0, n3 runs a Docker engine)" in str(set_mode(world, "enforce"))
+    assert "(n2 runs a Docker engine, n3 runs a Docker engine)" in str(set_mode(world, "enforce"))
 
 
 def test_rules_change_without_new_tasks_except_for_the_first_outbound_rule(world):
@@ -140,9 +139,6 @@ def test_invalid_settings_of_a_network_change_nothing(world):
 
 
 def test_rules_that_could_have_no_effect_are_refused():
-    container = specs_pb2.ContainerSpec(labels={ALLOW: "none"}).SerializeToString()
-    with pytest.raises(InvalidArgumentError, match=r"move it to deploy\.labels"):
-        check_service_policy(ServiceSpec(task=TaskSpec(container=container)), [])
     limited = ServiceSpec(annotations=Annotations(labels={OUTBOUND: "none"}))
     host = Network(id="h", spec=NetworkSpec(driver_config=Driver(name="host")))
     for networks in ([], [host], [Network(id="o"), host]):
@@ -178,36 +174,3 @@ def test_a_node_is_sent_what_changes_on_its_own_networks(world):
     world.write(lambda tx: remove_service(tx, "web"))
     world.run(0.001)
     assert sent().removed_service_ids == ["web"]
-
-
-def without_names(world, node_id):
-    """Make a node one of the release before rules with host names."""
-    labels = {AGENT_VERSION_LABEL: "0.2.0", FEATURES_LABEL: "policy"}
-    engine = EngineDescription(labels=labels, plugins=PLUGINS)
-    world.edit_node(
-        node_id, lambda n: replace(n, description=replace(n.description, engine=engine))
-    )
-
-
-def test_host_names_need_a_node_that_knows_them(world):
-    without_names(world, "n2")
-    labels = {OUTBOUND: "443 to api.example.com"}
-    deploy(world, on_net(world.spec("web", replicas=3), **labels))
-    assert load(world) == {"n1": 3}
-    world.set_label("n1", "no")
-    deploy(world, on_net(world.spec("old", constraints=["node.labels.ok==yes"]), **labels))
-    reason = "runs Overswarm 0.2.0, which cannot enforce outbound rules with host names"
-    assert reason in reasons(world, "old")[0]
-    placement = TaskPlacement(service_id="web", node_id="n2", slot=9)
-    (refusal,) = write(world, lambda tx: place_tasks(tx, [placement], ["t"]))
-    assert reason in refusal.message
-
-
-def test_the_first_host_name_is_refused_while_tasks_run_on_such_a_node(world):
-    without_names(world, "n2")
-    spec = world.spec("web", replicas=2)
-    deploy(world, on_net(spec, **{OUTBOUND: "443 to any"}))
-    assert load(world) == {"n1": 1, "n2": 1}
-    named = on_net(spec, **{OUTBOUND: "443 to api.example.com"})
-    error = write(world, lambda tx: update_service(tx, tx.services.require("web"), named))
-    assert "with host names (n2 runs Overswarm 0.2.0): upgrade these nodes" in str(error)

@@ -10,10 +10,11 @@ from manager.cluster.service_spec import check_service_spec
 from swarm.contract import AGENT_VERSION_LABEL, RUNTIME_PLUGIN
 from swarm.errors import InvalidArgumentError
 from swarm.features import FEATURES_LABEL, SUPPORTED
-from swarm.model import EngineDescription, GenericRuntimeSpec, NodeRole, PluginDescription
+from swarm.model import EngineDescription, GenericRuntimeSpec, PluginDescription
+from swarm.release import version
 from swarm.settings.devices import DEVICES, PRIVILEGED
 
-CURRENT = {AGENT_VERSION_LABEL: "0.3.0", FEATURES_LABEL: SUPPORTED}
+CURRENT = {AGENT_VERSION_LABEL: version(), FEATURES_LABEL: SUPPORTED}
 FUSE = {DEVICES: "/dev/fuse"}
 
 
@@ -34,10 +35,10 @@ def labelled(spec, labels):
 def test_only_a_node_that_offers_everything_is_suitable(world):
     both = {**FUSE, PRIVILEGED: "true"}
     describe(world, "n1", both)  # an engine's own labels
-    describe(world, "n2", {**both, AGENT_VERSION_LABEL: "0.2.0"})
+    describe(world, "n2", both)
     describe(world, "n3", CURRENT | FUSE)
     deploy(world, labelled(world.spec("web", replicas=2), both))
-    for reason in ("runs a Docker engine", "runs Overswarm 0.2.0", "set allow-privileged"):
+    for reason in ("runs a Docker engine", "set allow-privileged"):
         assert reason in reasons(world)[0]
     describe(world, "n3", CURRENT | both | {DEVICES: "/dev/fuse2"})
     world.run(2)
@@ -73,13 +74,6 @@ def test_a_change_of_the_labels_is_an_update(world):
     (task,) = running(world)
     assert (task.node_id, task.service_annotations.labels[DEVICES]) == ("n2", "/dev/fuse")
     assert status(world) == "completed"
-
-
-def test_an_older_manager_would_ignore_the_labels(world):
-    describe(world, "n1", {AGENT_VERSION_LABEL: "0.2.0"})
-    world.edit_node("n1", lambda node: replace(node, role=NodeRole.MANAGER))
-    deploy(world, labelled(world.spec("web"), FUSE))
-    assert "web" not in world.store.view.services
 
 
 def test_managers_refuse_what_cannot_run(world):

@@ -14,8 +14,9 @@ from swarm.contract import (
     STICKY_LABEL,
 )
 from swarm.model import EngineDescription, TaskState
+from swarm.release import version
 
-DOWN = EngineDescription(labels={AGENT_VERSION_LABEL: "0.2.0", ENGINE_PROBLEM_LABEL: "no answer"})
+DOWN = EngineDescription(labels={AGENT_VERSION_LABEL: version(), ENGINE_PROBLEM_LABEL: "no answer"})
 
 
 def stop_engine(world, node_id):

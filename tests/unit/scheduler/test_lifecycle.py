@@ -20,9 +20,9 @@ from manager.cluster.service_status import count_tasks
 from manager.cluster.services import roll_back_service
 from manager.scheduler.lifecycle import restart_service, start_service, stop_service
 from manager.scheduler.report import report_rollout
-from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, SCHEDULER_LABEL, STICKY_LABEL
-from swarm.errors import PreconditionError, UnimplementedError
-from swarm.model import EngineDescription, NodeAvailability, NodeRole, TaskState
+from swarm.contract import SCHEDULE_LABEL, SCHEDULER_LABEL, STICKY_LABEL
+from swarm.errors import PreconditionError
+from swarm.model import NodeAvailability, TaskState
 from swarm.reports.rollout import RolloutKind, RolloutPhase, WaitCause
 
 
@@ -201,19 +201,9 @@ def test_a_restart_does_not_replace_an_unfinished_update(world):
 
 
 @pytest.mark.parametrize("change", [stop_service, restart_service])
-def test_an_old_manager_and_an_external_scheduler_are_refused(world, change):
+def test_an_external_scheduler_is_refused(world, change):
     deploy(world, labelled(world.spec("web"), {SCHEDULER_LABEL: "mine"}))
     with pytest.raises(PreconditionError, match="external scheduler"):
-        call(world, change)
-    engine = EngineDescription(labels={AGENT_VERSION_LABEL: "0.12.0"})
-    world.edit_node(
-        "n1",
-        lambda node: replace(
-            node, role=NodeRole.MANAGER, description=replace(node.description, engine=engine)
-        ),
-    )
-    world.run(1)
-    with pytest.raises(UnimplementedError, match=r"manager n1 runs Overswarm 0\.12\.0"):
         call(world, change)
 
 

@@ -24,6 +24,7 @@ from swarm.model import (
     Service,
     TaskState,
 )
+from swarm.release import version
 from swarm.specs import assigned_resources_of
 
 NODES = ("n1", "n2", "n3")
@@ -41,7 +42,7 @@ def describe(world, node_id, **fields):
 def agent(**plugins):
     listed = {"Network": "overlay", **plugins}
     return EngineDescription(
-        labels={AGENT_VERSION_LABEL: "0.2.0"},
+        labels={AGENT_VERSION_LABEL: version()},
         plugins=tuple(PluginDescription(type=kind, name=name) for kind, name in listed.items()),
     )
 

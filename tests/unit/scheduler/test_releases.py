@@ -1,7 +1,6 @@
 """The managers' records of releases, and the locks of projects."""
 
 import os
-from dataclasses import replace
 
 import pytest
 from support.managers.scheduling.queries import deploy, status
@@ -13,15 +12,12 @@ from manager.releases import records
 from manager.rpc.events import events_of
 from swarm.api import codec
 from swarm.api.overswarm.v1 import releases_pb2 as pb
-from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import (
     ExhaustedError,
     InvalidArgumentError,
     NotFoundError,
     PreconditionError,
-    UnimplementedError,
 )
-from swarm.model import EngineDescription, NodeRole
 from swarm.reports.releases import LOCK_SECONDS, MAX_RELEASES, default_target, kept_images
 from swarm.settings.policy import STACK_LABEL
 
@@ -212,19 +208,6 @@ def test_limits(world):
         begin(world, variable=os.urandom(records.MAX_CONTENT_KIB * 1024).hex())
     with pytest.raises(InvalidArgumentError, match="ends as"):
         end(world, pb.RELEASE_OUTCOME_ADOPTED)
-
-
-def test_an_older_manager_is_named(world):
-    releases.require_support(world.store.view)
-    engine = EngineDescription(labels={AGENT_VERSION_LABEL: "0.12.0"})
-
-    def downgraded(node):
-        description = replace(node.description, engine=engine)
-        return replace(node, role=NodeRole.MANAGER, description=description)
-
-    world.edit_node("n2", downgraded)
-    with pytest.raises(UnimplementedError, match=r"manager n2 runs Overswarm 0\.12\.0"):
-        releases.require_support(world.store.view)
 
 
 def test_a_spec_that_has_not_worked_does_not_become_the_target_of_a_rollback(world):

@@ -12,20 +12,16 @@ from support.managers.scheduling.services import labelled, make_spec, with_token
 
 from manager.cluster.schedules import MAX_ERROR, RETRY_PAUSE, end_run, next_run, start_run
 from manager.cluster.service_spec import check_service_spec
-from manager.cluster.services import create_service
 from manager.store import Store
-from manager.store.log_format import SCHEDULING_FORMAT
 from swarm.contract import (
-    AGENT_VERSION_LABEL,
     PAUSED_LABEL,
     SCHEDULE_LABEL,
     STICKY_LABEL,
     TIMEOUT_LABEL,
     TIMEZONE_LABEL,
 )
-from swarm.errors import InvalidArgumentError, PreconditionError
-from swarm.features import FEATURES_LABEL
-from swarm.model import EngineDescription, JobStatus, NodeDescription, NodeRole
+from swarm.errors import InvalidArgumentError
+from swarm.model import JobStatus
 from swarm.util.durations import HOUR, SECOND
 
 
@@ -161,23 +157,6 @@ def test_clients_wait_only_for_a_run_that_they_have_forced(world):
         assert update_state(world) == state
 
 
-@pytest.mark.parametrize(
-    "labels",
-    [
-        {SCHEDULE_LABEL: "@daily"},
-        {TIMEOUT_LABEL: "1h"},
-        {PAUSED_LABEL: "true"},
-        {STICKY_LABEL: "true"},
-    ],
-)
-def test_a_manager_of_the_previous_release_would_ignore_these(world, labels):
-    engine = EngineDescription(labels={AGENT_VERSION_LABEL: "0.3.0", FEATURES_LABEL: "scheduling"})
-    old = NodeDescription(engine=engine)
-    world.edit_node("n1", lambda node: replace(node, role=NodeRole.MANAGER, description=old))
-    with pytest.raises(PreconditionError, match=r"n1 runs Overswarm 0\.3"):
-        world.call(lambda tx: create_service(tx, labelled(job(RARELY), labels), service_id="web"))
-
-
 def test_a_long_error_is_cut():
     ended = end_run(JobStatus(), completed=0, total=1, error="x" * 5000, time=1)
     assert len(ended.last_error) == MAX_ERROR
@@ -207,7 +186,7 @@ def test_time_zones_do_not_depend_on_the_host():
         reset_tzpath()
 
 
-def test_a_snapshot_keeps_what_the_previous_release_does_not_know(world):
+def test_a_snapshot_keeps_homes_schedules_and_versions_of_configs(world):
     world.put_config("a", b"1")
     deploy(world, labelled(world.spec("db"), {STICKY_LABEL: "true"}))
     deploy(world, labelled(world.spec("web", "job"), {SCHEDULE_LABEL: RARELY}))
@@ -215,7 +194,6 @@ def test_a_snapshot_keeps_what_the_previous_release_does_not_know(world):
     world.run(1)
     restored = Store(clock_ns=world.now)
     restored.restore(world.store.index, world.store.snapshot())
-    assert restored.view.log_format >= SCHEDULING_FORMAT
     for table in ("clusters", "services", "configs"):
         assert getattr(restored.view, table).all() == getattr(world.store.view, table).all()
 

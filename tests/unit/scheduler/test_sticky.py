@@ -18,11 +18,10 @@ from manager.cluster import homes
 from manager.cluster.nodes import remove_node, set_presence
 from manager.cluster.service_spec import check_service_spec
 from manager.cluster.services import create_service, remove_service
-from manager.store.log_format import SCHEDULING_FORMAT
 from swarm.api.docker.swarmkit import specs_pb2
-from swarm.contract import AGENT_VERSION_LABEL, RESTART_NOTICE, SCHEDULE_LABEL, STICKY_LABEL
+from swarm.contract import RESTART_NOTICE, SCHEDULE_LABEL, STICKY_LABEL
 from swarm.errors import InvalidArgumentError, NotFoundError, PreconditionError
-from swarm.model import EngineDescription, NodeAvailability, NodeDescription, NodeRole
+from swarm.model import NodeAvailability
 from swarm.presence import Presence
 from swarm.settings.local_data import risk_of
 
@@ -220,19 +219,6 @@ def test_the_limits(world, monkeypatch):
 def test_invalid_labels(world, mode, value, error):
     with pytest.raises(InvalidArgumentError, match=error):
         check_service_spec(labelled(world.spec("web", mode), {STICKY_LABEL: value}))
-
-
-@pytest.mark.parametrize("role", NodeRole)
-def test_only_managers_need_the_feature(world, role):
-    old = NodeDescription(engine=EngineDescription(labels={AGENT_VERSION_LABEL: "0.2.0"}))
-    world.edit_node("n1", lambda node: replace(node, role=role, description=old))
-    deploy(world, labelled(world.spec("web"), STICKY))
-    view = world.store.view
-    assert (
-        ("web" in view.services)
-        == (view.log_format >= SCHEDULING_FORMAT)
-        == (role is NodeRole.WORKER)
-    )
 
 
 @pytest.mark.parametrize(

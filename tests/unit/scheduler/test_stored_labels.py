@@ -9,9 +9,7 @@ from support.managers.scheduling.services import labelled
 from manager.cluster.compat_labels import check_changes
 from manager.cluster.service_spec import check_own_settings
 from manager.cluster.services import update_service
-from swarm.contract import AGENT_VERSION_LABEL
-from swarm.errors import InvalidArgumentError, PreconditionError
-from swarm.model import EngineDescription, NodeRole
+from swarm.errors import InvalidArgumentError
 from swarm.settings import devices
 
 
@@ -58,17 +56,3 @@ def test_a_label_that_an_update_would_make_invalid_is_refused(world):
     check_changes(check_own_settings, stored, stored)
     with pytest.raises(InvalidArgumentError, match="more than once"):
         check_changes(check_own_settings, labelled(stored, {"overswarm.vip": "10.0.0.9"}), stored)
-
-
-def test_an_older_manager_prevents_only_new_spellings_of_booleans(world):
-    engine = EngineDescription(labels={AGENT_VERSION_LABEL: "0.3.0"})
-    spec = store_unchecked(world, world.spec("web"), {"overswarm.sticky": "no"})
-    world.edit_node(
-        "n3",
-        lambda node: replace(
-            node, role=NodeRole.MANAGER, description=replace(node.description, engine=engine)
-        ),
-    )
-    update(world, spec)
-    with pytest.raises(PreconditionError, match="other than true or false"):
-        update(world, labelled(spec, {"overswarm.privileged": "no"}))

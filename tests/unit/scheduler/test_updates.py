@@ -227,7 +227,7 @@ def test_a_replacement_is_prepared_while_the_old_task_has_the_port_and_the_gpu(w
 @BOTH_MODES
 @pytest.mark.parametrize("seconds", [0.1, 1.5, 3, 4.5])
 def test_an_update_finishes_if_the_slot_states_are_missing(world, mode, seconds):
-    """Managers of 0.1.0 store none, and drop the state from the tasks that they write."""
+    """Docker's managers store none."""
     deploy(world, world.spec("web", mode, 3))
     world.update("web", lambda _: world.spec("web", mode, 3))
     world.run(seconds)

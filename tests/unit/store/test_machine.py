@@ -8,13 +8,14 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.store import replicas as transacting
 
 from manager.store import RepeatedError, Store, StoreObject, TableId, machine
 from manager.store.log_format import (
-    LOW_VNIS_FORMAT,
     MAX_BATCH_TRANSACTIONS,
     MAX_CHANGES,
     MAX_ENTRY_BYTES,
+    MAX_FORMAT,
     StoreAction,
     StoreChange,
     StoreTransaction,
@@ -375,10 +376,10 @@ def test_what_a_newer_release_has_written_stops_the_manager() -> None:
     """Otherwise its state would differ from that of the managers that can read it."""
     target = StoreMachine()
     with pytest.raises(InvariantError, match="install the other managers' release"):
-        target.apply(1, store_pb2.StoreEntry(format=LOW_VNIS_FORMAT + 1).SerializeToString())
+        target.apply(1, store_pb2.StoreEntry(format=MAX_FORMAT + 1).SerializeToString())
     with pytest.raises(InvariantError, match="install the other managers' release"):
         StoreMachine.from_snapshot(
-            1, store_pb2.StoreSnapshot(format=LOW_VNIS_FORMAT + 1).SerializeToString()
+            1, store_pb2.StoreSnapshot(format=MAX_FORMAT + 1).SerializeToString()
         )
 
 
@@ -441,3 +442,25 @@ def test_contradictory_snapshots_are_rejected() -> None:
     with pytest.raises(WireError, match="overlaps"):
         store.restore(9, message.SerializeToString())
     assert (store.index, store.snapshot()) == (1, before)
+
+
+@pytest.mark.parametrize("number", range(MAX_FORMAT + 1))
+def test_every_format_so_far_is_read(number):
+    snapshot = store_pb2.StoreSnapshot(format=number).SerializeToString()
+    target = StoreMachine.from_snapshot(1, snapshot)
+    target.apply(2, store_pb2.StoreEntry(format=number).SerializeToString())
+    assert (target.index, target.state.format) == (2, number)
+
+
+def test_a_raised_format_reaches_every_manager_and_outlives_a_snapshot(monkeypatch):
+    replicas = transacting.Replicas()
+    later = MAX_FORMAT + 1
+    monkeypatch.setattr("manager.store.log_format.MAX_FORMAT", later)
+
+    def build(tx):
+        tx.create(net("new"))
+        tx.raise_format(later)
+
+    replicas.transact(build)
+    replicas.restore()
+    assert {machine.state.format for machine in replicas.machines} == {later}

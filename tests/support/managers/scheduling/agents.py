@@ -31,7 +31,7 @@ class Worker(StrEnum):
 
     CURRENT = "current"
     V0_9 = "0.9"
-    """It reports neither when a task becomes healthy, nor a typed reason."""
+    """Stored data: before 0.10, statuses had neither a typed reason nor the time of health."""
     DOCKER = "docker"
     """It reports a task as running as soon as that is healthy."""
 
@@ -40,7 +40,7 @@ try:
     from manager.dispatcher.task_status import as_stored
 
     _NEWEST = Worker.CURRENT
-except ImportError:  # The simulation also runs with the source of earlier releases.
+except ImportError:  # The source of 0.9 runs the simulation too, to produce stored data.
     _NEWEST = Worker.V0_9
 
 

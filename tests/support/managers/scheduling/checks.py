@@ -171,9 +171,6 @@ class Checker:
                 service = not_yet_changed.get(service_id) or self._view.services.get(service_id)
                 if service is not None and (change.item.node_id or service.spec.replicated):
                     self._task_changed(service, old, new)
-                elif old is None and new.slot_state and new.slot_state.node_id:
-                    # With a 0.1.0 manager, a global service's pending task names no node.
-                    self._note_spec(self._slots[new.service_id, new.slot_state.node_id], new)
         while self._updated:  # afterwards, because a commit may also remove a slot
             service = self._updated.pop()
             limit = self._world.revision_of(service.spec.task).parallelism
@@ -379,8 +376,6 @@ class Checker:
         node = self._view.nodes.require(task.node_id)
         if self._world.now() - self._nodes_changed[node.id] > SLACK:
             self.require(allows(task.spec, node), "a task is placed against its constraints", task)
-        if any(manager.role for manager in self._view.nodes):
-            self.require(task.desired_state is RUNNING, "0.1.0 would never start this task", task)
         if service.spec.replicated_job is not None:
             active = [it for it in self._view.tasks.by_service(service.id) if is_active(it)]
             active = [it for it in active if it.id not in self._stranded]
@@ -460,8 +455,7 @@ class Checker:
             )
             is_needed = is_moving or not is_same(task.spec, service.spec.task)
             self.require(is_needed, "a task is replaced needlessly", task.id)
-        if not any(node.role for node in self._view.nodes):
-            self.require(others, "nothing is prepared while a task stops", task.id)
+        self.require(others, "nothing is prepared while a task stops", task.id)
         if record.revision != revision_of(task) and record.has_run:
             return  # start-first: its replacement has failed
         record.taken = True
@@ -646,8 +640,6 @@ class Checker:
 
     def _is_pending(self, service, slot):
         tasks = self._tasks(service, slot)
-        if isinstance(slot[1], str):  # with a 0.1.0 manager, they name no node
-            tasks += self._tasks(service, (service.id, ""))
         return any(task.status.state is TaskState.PENDING for task in tasks)
 
     def _has_room(self, service, slot):

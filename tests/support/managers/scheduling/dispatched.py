@@ -69,7 +69,7 @@ class DispatchedSwarm:
     Attributes:
         keepers: those of the nodes that have no daemon, by node ID.
         unreachable: the nodes whose keepers the leader does not reach.
-        older: the nodes whose keepers take no orders.
+        without_keeper: the nodes that name no keeper.
     """
 
     def __init__(self, world, networks=()):
@@ -77,7 +77,7 @@ class DispatchedSwarm:
         clock = Clock(wall=world.now, monotonic=world.now)
         self._dispatcher = Dispatcher(world.store, dict, clock, world.rng, self._ask_keeper)
         self.keepers = {}
-        self.older = set()
+        self.without_keeper = set()
         self.unreachable = set()
         self._sessions = {}
         self.lead()
@@ -166,7 +166,7 @@ class DispatchedSwarm:
 
     async def _send_heartbeats(self, node_id, problem="", lease=0):
         node = self.world.store.view.nodes.require(node_id)
-        keeper = None if node_id in self.older else KeeperContact(address=node_id, key=KEY)
+        keeper = None if node_id in self.without_keeper else KeeperContact(address=node_id, key=KEY)
         stream = self._dispatcher.session(
             node_id, "", node.description, node.status.addr, problem, lease * SECOND, keeper
         )

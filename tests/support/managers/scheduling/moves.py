@@ -92,7 +92,6 @@ class MoveRules:
             or is_sticky(service)
             or node.spec.availability is not NodeAvailability.DRAIN
             or node.status.state is NodeState.DOWN
-            or any(other.role for other in view.nodes)
             or any(self._world.now() - self._changed.get(it.id, 0) < RACE for it in (service, node))
         ):
             return None

@@ -76,8 +76,7 @@ class OutageRules:
         view = self._world.store.view
         service = view.services.get(task.service_id)
         node = view.nodes.require(task.node_id)
-        has_old_manager = any(other.role for other in view.nodes)
-        if service is None or service.job_status or has_old_manager:
+        if service is None or service.job_status:
             return
         if self._was_requested(service, task, node):
             return

@@ -17,8 +17,8 @@ from support.managers.scheduling.services import (
     with_token,
 )
 from support.managers.scheduling.simulated_swarm import running_world
-from swarm.contract import AGENT_VERSION_LABEL, SCHEDULE_LABEL, STICKY_LABEL, TIMEOUT_LABEL
-from swarm.model import EngineDescription, NodeAvailability, NodeRole, PluginDescription, TaskState
+from swarm.contract import SCHEDULE_LABEL, STICKY_LABEL, TIMEOUT_LABEL
+from swarm.model import NodeAvailability, TaskState
 
 ACTIONS = 7
 MODES = ("replicated",) * 5 + ("global",) * 3 + ("job", "global job")
@@ -46,9 +46,7 @@ def simulate(seed, checker=Checker):
         user = User(world, has_extensions=seed % 10 in {1, 2, 3, 4, 6})
         world.latency = world.rng.choice((0, 0, 40))
         if seed % 7 == 3:
-            world.agents.workers = {"n1": Worker.V0_9, "n2": Worker.DOCKER}
-        if seed % 10 == 9:
-            world.edit_node("n1", _with_first_release)
+            world.agents.workers = {"n2": Worker.DOCKER}
         if user.has_extensions:
             world.put_config("settings", b"0")
         if seed % 20 == 10:
@@ -93,17 +91,6 @@ def simulate(seed, checker=Checker):
         world.run(600)
         world.checker.check_converged()
         return world
-
-
-def _with_first_release(node):
-    plugins = (
-        PluginDescription(type="Network", name="overlay"),
-        PluginDescription(type="Runtime", name="container"),
-    )
-    engine = EngineDescription(labels={AGENT_VERSION_LABEL: "0.1.0"}, plugins=plugins)
-    return replace(
-        node, role=NodeRole.MANAGER, description=replace(node.description, engine=engine)
-    )
 
 
 class User:

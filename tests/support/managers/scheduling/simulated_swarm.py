@@ -31,6 +31,7 @@ from support.managers.scheduling.services import MS, Revision, make_spec, with_c
 from swarm import model
 from swarm.contract import AGENT_VERSION_LABEL, RESTART_NOTICE, UPDATABLE_LABEL
 from swarm.errors import PreconditionError, SwarmError, UnavailableError
+from swarm.features import FEATURES_LABEL, SUPPORTED
 from swarm.model import NodeState
 from swarm.release import version
 from swarm.settings.policy import STACK_LABEL
@@ -279,7 +280,7 @@ class SimulatedSwarm:
                 )
 
     def follow_successor(self, name, old, new, tx):
-        # Not at the top: the simulation also runs on earlier releases, which lack this module.
+        # Not at the top: the simulation also runs with the source of 0.9, which lacks this module.
         from manager.cluster.successors import follow_successor
 
         homes = tx.clusters.only().slot_homes
@@ -398,9 +399,7 @@ def _mounting(view, spec):
 
 def _with_lost_engine(node):
     if node.description.engine is not None:
-        return node  # Neither Docker nor release 0.1 reports that.
-    from swarm.features import FEATURES_LABEL, SUPPORTED  # Earlier releases lack this module.
-
+        return node  # Docker does not report that.
     labels = {AGENT_VERSION_LABEL: version(), FEATURES_LABEL: SUPPORTED}
     labels |= {"overswarm.engine-problem": "no answer", ENGINE_LOST: "true"}
     engine = model.EngineDescription(labels=labels)

@@ -25,9 +25,7 @@ _OWN_ENDS = {TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED}
 
 
 def _slot_of(task):
-    # With a 0.1.0 manager, only the slot state names the node of a global service's pending task.
-    node_id = task.node_id or (task.slot_state.node_id if task.slot_state else "")
-    return task.service_id, task.slot or node_id
+    return task.service_id, task.slot or task.node_id
 
 
 def _state(service):
