@@ -5,20 +5,19 @@ Stored ones never block an update that leaves them as they are, or a rollback.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from manager.cluster.network_spec import is_local
 from manager.cluster.service_spec import service_networks
 from manager.store import View
-from swarm.api.docker.swarmkit import specs_pb2, types_pb2
 from swarm.errors import InvalidArgumentError
-from swarm.model import Network, NetworkSpec, Service, ServiceSpec, TaskSpec
+from swarm.model import Network, NetworkSpec, Service, ServiceSpec
 from swarm.settings import policy
 from swarm.settings.ineffective_labels import check_labels, check_mode, resembles_restriction
+from swarm.settings.ineffective_values import value_errors
 from swarm.settings.labels import Place
 from swarm.settings.policy import ALLOW, MODE, Mode, Ports
-from swarm.specs import container_of, parse
+from swarm.specs import container_of
 
 
 def check_new_settings(spec: ServiceSpec, service: Service | None = None) -> None:
@@ -42,45 +41,13 @@ def check_new_settings(spec: ServiceSpec, service: Service | None = None) -> Non
     known = accepted(container_of(stored.task).labels, container_of(previous.task).labels)
     # Some tools copy all labels of a service to its containers.
     check_labels(container_of(spec.task).labels, None, {*known, *labels.items()})
-    for error in _value_errors(spec.task):
-        if error not in {*_value_errors(stored.task), *_value_errors(previous.task)}:
+    for error in value_errors(spec.task):
+        if error not in {*value_errors(stored.task), *value_errors(previous.task)}:
             raise InvalidArgumentError(error)
 
 
 def _has_ports(spec: ServiceSpec) -> bool:
     return bool(spec.endpoint and spec.endpoint.ports)
-
-
-def _value_errors(task: TaskSpec) -> Iterator[str]:
-    """Yield an error for each value that a node would ignore. Another value gives another text."""
-    restart = parse(specs_pb2.RestartPolicy(), task.restart)
-    resources = parse(types_pb2.ResourceRequirements(), task.resources)
-    reserved = resources.reservations
-    counts = (item.discrete_resource_spec.value for item in reserved.generic)
-    for name, value in (
-        ("restart-delay", restart.delay.ToNanoseconds()),
-        ("restart-window", restart.window.ToNanoseconds()),
-        ("reserve-cpu", reserved.nano_cpus),
-        ("reserve-memory", reserved.memory_bytes),
-        *(("generic-resource", count) for count in counts),
-    ):
-        if value < 0:
-            yield f"TaskSpec: {name} cannot be negative, but is {value}"
-    has_swap = resources.HasField("swap_bytes")
-    swap = f"--memory-swap {resources.swap_bytes.value}"
-    if task.generic is not None:
-        if has_swap:
-            yield f"{swap} applies only to services that were created with --image"
-        if resources.HasField("memory_swappiness"):
-            swappiness = f"--memory-swappiness {resources.memory_swappiness.value}"
-            yield f"{swappiness} applies only to services that were created with --image"
-    elif has_swap and not resources.limits.memory_bytes:
-        yield f"{swap} would have no effect: add --limit-memory"
-    container = container_of(task)
-    for kind, references in (("secret", container.secrets), ("config", container.configs)):
-        for target, count in Counter(reference.file.name for reference in references).items():
-            if target and count > 1:
-                yield f"{count} {kind}s have the conflicting target {target[:80]!r}: change one"
 
 
 def check_new_rules(view: View, spec: ServiceSpec, stored: ServiceSpec | None = None) -> None:

@@ -4,7 +4,8 @@ Start with ``labels``, the table of all settings. Most other modules parse one f
 shared parsers from ``label_values``.
 
 - ``label_intent`` and ``label_spelling`` recognise mistyped labels, and
-  ``ineffective_labels`` refuses them.
+  ``ineffective_labels`` refuses them. ``ineffective_values`` finds Docker's settings that would
+  be ignored.
 - ``kept_restrictions`` decides what survives a deployment or a rollback. For that,
   ``port_restrictions`` and ``rule_widths`` detect a change that admits more, and ``port_moves``
   lets restrictions follow their ports.

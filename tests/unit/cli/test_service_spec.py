@@ -268,6 +268,7 @@ def test_mounts_have_dockers_syntax():
         ("type=disk,target=/b", "disk"),
         ("colour=red,target=/b", "colour"),
         ("type=tmpfs,source=/a,target=/b", "no source"),
+        ("type=tmpfs,target=/b,volume-nocopy", "takes no volume-"),
         ("target=/b,readonly=perhaps", "perhaps"),
         ("", "target is required"),
     ],
