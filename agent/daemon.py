@@ -26,16 +26,17 @@ import uvloop
 from agent import config, upgrade_check
 from agent.api.containers import Containers
 from agent.api.docker import DockerSocket
+from agent.api.leader_requests import listen
 from agent.api.new_networks import create_network
 from agent.api.proxy import ManagerProxy
 from agent.api.redirect import Redirect
 from agent.api.server import ApiServer
 from agent.api.service import LocalService
 from agent.diagnostics.answers import Answers
-from agent.diagnostics.listener import listen
 from agent.dns.names import NameTable
 from agent.dns.service import DnsService
 from agent.engines.detect import DOCKER, PODMAN
+from agent.engines.host import HostEngine
 from agent.keeper.keeper import SocketKeeper
 from agent.keeper.kept_socket import KeptSocket
 from agent.keeper.protocol import ESP
@@ -84,7 +85,7 @@ class DaemonParts:
     api: type[ApiServer] = ApiServer
     docker_socket: type[DockerSocket] = DockerSocket
     follow_host: Callable[[Member], Awaitable[None]] = follow_host
-    answer_queries: Callable[[Answers, Session], Coroutine[Any, Any, None]] = listen
+    answer_queries: Callable[[Answers, HostEngine, Session], Coroutine[Any, Any, None]] = listen
 
 
 DAEMON_PARTS: Final = DaemonParts()
@@ -195,7 +196,7 @@ async def serve(
         esp_socket.take_over()
         group.create_task(keeper.run())
         group.create_task(dns.run())
-        answer_queries = partial(parts.answer_queries, service.answers)
+        answer_queries = partial(parts.answer_queries, service.answers, member.engine)
         group.create_task(member.run(parts.follow_host, answer_queries))
         await member.ready.wait()
         group.create_task(runtime.run())

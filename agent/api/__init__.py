@@ -11,6 +11,7 @@ Start reading at ``service``.
 - ``new_networks``: exchanges subnets with the engines when a network is created.
 - ``docker``: the Docker API socket, which ``agent.keeper`` keeps open while no daemon runs.
 - ``redirect``: points the engine's default socket path to the Docker API socket.
+- ``leader_requests``: the diagnostic queries and removals of volumes that the leader relays.
 - ``errors``: maps exceptions to gRPC statuses.
 
 ``swarm process run --network blue`` takes this path:

@@ -1,10 +1,9 @@
 """Answers the queries of ``swarm trace``, ``doctor``, ``connectivity``, ``flows`` and ``stats``.
 
-Queries arrive on the daemon's socket, or from other nodes through a manager. ``diagnostics.proto``
-documents them.
+Queries arrive on the daemon's socket, or from other nodes through a manager and
+:mod:`agent.api.leader_requests`. ``diagnostics.proto`` documents them.
 
 - ``answers`` handles the queries. Start reading there.
-- ``listener`` receives queries from a manager.
 - ``connections`` tests connectivity with real packets.
 - ``survey`` describes the running tasks for the doctor, with ``task_interior`` and ``processes``.
   ``endpoints`` chooses the containers from which it tests them.

@@ -28,7 +28,6 @@ from agent.diagnostics.inventory import (
 )
 from agent.diagnostics.listeners import listeners
 from agent.diagnostics.packet_answers import PacketAnswers
-from agent.diagnostics.project_volumes import find_project_volumes, remove_volumes
 from agent.diagnostics.stalls import find_stalls
 from agent.diagnostics.stats import answer_stats
 from agent.diagnostics.survey import survey
@@ -36,6 +35,7 @@ from agent.diagnostics.tls_port import tls_problems
 from agent.diagnostics.traffic import TrafficAnswers
 from agent.dns.names import fold
 from agent.engines.gateways import OVERFLOW
+from agent.engines.project_volumes import find_project_volumes
 from agent.flows import FlowRecorder
 from agent.gossip.records import EndpointRecord
 from agent.gossip.status import missing_hosts
@@ -108,17 +108,10 @@ class Answers:
         """Begin to remove the tables that follow the doctor's test packets."""
         self._packets.watches.stop_all()
 
-    async def answer_leader(self, question: Question) -> Facts:
-        """Answer a query that the leader has sent. Only such a query may remove volumes."""
-        if question.volume_removal is not None:
-            remaining = await remove_volumes(self._member.engine, question.volume_removal)
-            return Facts(remaining_volumes=remaining)
+    async def answer(self, question: Question) -> Facts:
         if question.project_volumes is not None:
             volumes = await find_project_volumes(self._member.engine, question.project_volumes)
             return Facts(project_volumes=volumes)
-        return await self.answer(question)
-
-    async def answer(self, question: Question) -> Facts:
         if question.find is not None:
             references = _limited(question.find.references)
             matches = islice(self._find(references), MAX_ITEMS)

@@ -14,6 +14,7 @@ Start reading at ``plugins``.
 - ``adapter``: the common interface of all engines, and its implementation for Podman.
 - ``docker``: the implementation for Docker. ``facts`` parses the engine's labels and plugins, and
   ``userns`` its user ID mappings.
+- ``project_volumes``: lists and removes a project's volumes, for ``swarm compose down -v``.
 - ``log_limits``: keeps a task's log from filling the disk.
 - ``health``: reads a container's health check from its description.
 - ``docker_plugin``: runs the Docker integration and handles engine restarts.

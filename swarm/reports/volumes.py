@@ -35,3 +35,4 @@ class VolumeRemoval:
 class RemainingVolume:
     name: str = ""
     reason: str = ""
+    service: str = ""

@@ -12,7 +12,7 @@ from swarm.api.docker.swarmkit import specs_pb2
 from swarm.api.docker.swarmkit.specs_pb2 import Mount, ServiceSpec
 from swarm.docker.replica_volumes import replica_volume
 from swarm.model import SlotHome
-from swarm.reports.volumes import ProjectVolume
+from swarm.reports.volumes import ProjectVolume, RemainingVolume
 from swarm.settings.local_data import is_local_data
 from swarm.settings.policy import STACK_LABEL
 from swarmctl.deploy.model import Project
@@ -22,7 +22,7 @@ _ANONYMOUS: Final = re.compile(r"(.+)_[0-9a-f]{8}_(\d*|[0-9a-z]{25}|\{\{.*\}\})"
 """Matches the names that ``swarm deploy`` gives to anonymous volumes, and captures the service."""
 
 _HELD_BY_TASK: Final = re.compile(r"container (.+)\.[0-9a-z]+\.[0-9a-z]{25} uses it")
-"""Matches a node's report that a task has a volume, and captures the name of the service."""
+"""Compatibility with 0.13: its nodes name the service whose task has a volume only in words."""
 
 _PLACEHOLDER: Final = re.compile(r"\{\{.*?\}\}")
 
@@ -106,13 +106,15 @@ class VolumeChoice:
             return f"it is for service {min(unselected)}, which is not selected"
         return "" if users else "no service of the Compose file uses it"
 
-    def is_held_briefly(self, reason: str) -> bool:
-        """Return whether a node's reason for keeping a volume is a task of a removed service."""
-        match = _HELD_BY_TASK.fullmatch(reason)
-        if match is None or any(spec.annotations.name == match[1] for spec in self.others):
+    def is_held_briefly(self, volume: RemainingVolume) -> bool:
+        """Return whether a node keeps a volume only for a task of a removed service."""
+        service = volume.service
+        if not service and (match := _HELD_BY_TASK.fullmatch(volume.reason)):
+            service = match[1]
+        if any(spec.annotations.name == service for spec in self.others):
             return False
-        is_removed = any(spec.annotations.name == match[1] for spec in self.removed)
-        return is_removed or match[1].startswith(f"{self.project}_")
+        is_removed = any(spec.annotations.name == service for spec in self.removed)
+        return is_removed or service.startswith(f"{self.project}_")
 
     def homeless(self, with_homes: Iterable[str], found: Collection[ProjectVolume]) -> set[str]:
         """Return those of the services ``with_homes`` that leave no data on their nodes.

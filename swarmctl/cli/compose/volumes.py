@@ -7,11 +7,17 @@ from collections.abc import Sequence
 
 import click
 
+from swarm.api import codec
 from swarm.api.overswarm.v1 import projects_pb2 as pb
 from swarm.api.overswarm.v1.volumes_pb2 import VolumeRemoval
 from swarm.errors import SwarmError
 from swarm.reports.facts import Question
-from swarm.reports.volumes import MAX_REMOVED, ProjectVolume, ProjectVolumesQuestion
+from swarm.reports.volumes import (
+    MAX_REMOVED,
+    ProjectVolume,
+    ProjectVolumesQuestion,
+    RemainingVolume,
+)
 from swarmctl.cli.compose.deployed import DeployedProject
 from swarmctl.cli.printing.output import print_list, print_warning
 from swarmctl.cli.services.wait import POLL_INTERVAL
@@ -87,8 +93,9 @@ class Volumes:
             for answer, names in pending:
                 remaining = self._remove_on(answer, names)
                 names.clear()
-                for name, reason in remaining.items():
-                    is_held = self._choice.is_held_briefly(reason)
+                for volume in remaining:
+                    name, reason = volume.name, volume.reason
+                    is_held = self._choice.is_held_briefly(volume)
                     if is_held:
                         names.append(name)
                     if is_held and (answer.node_id, name) not in reasons:
@@ -99,9 +106,9 @@ class Volumes:
                 return reasons
             time.sleep(POLL_INTERVAL)
 
-    def _remove_on(self, answer: Answer, doomed: Sequence[str]) -> dict[str, str]:
-        """Remove volumes from a node, and return why some remain, by their names."""
-        remaining = {}
+    def _remove_on(self, answer: Answer, doomed: Sequence[str]) -> list[RemainingVolume]:
+        """Remove volumes from a node, and return those that remain."""
+        remaining = []
         for start in range(0, len(doomed), MAX_REMOVED):
             names = doomed[start : start + MAX_REMOVED]
             removal = VolumeRemoval(project=self._project.name, names=names)
@@ -109,12 +116,12 @@ class Volumes:
             self._project.lock.check()
             try:
                 response = self._client.projects.RemoveVolumes(request)
-                reasons = {volume.name: volume.reason for volume in response.remaining}
+                kept = {it.name: codec.decode(RemainingVolume, it) for it in response.remaining}
             except SwarmError as error:
-                reasons = dict.fromkeys(names, str(error))
+                kept = {name: RemainingVolume(name=name, reason=str(error)) for name in names}
             for name in names:
-                if name in reasons:
-                    remaining[name] = reasons[name]
+                if name in kept:
+                    remaining.append(kept[name])
                 else:
                     click.echo(printable(f"volume {name} on {answer.node}: removed"), err=True)
         return remaining

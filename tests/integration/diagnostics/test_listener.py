@@ -12,9 +12,11 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from agent.diagnostics.listener import listen
+from agent.api.leader_requests import listen
+from agent.engines.host import EnginePhase
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1 import diagnostics_pb2_grpc
+from swarm.docker.host_storage import SERVICE_NAME_LABEL
 from swarm.errors import NotFoundError
 from swarm.reports.facts import Facts, NodeFacts, Question
 
@@ -41,7 +43,7 @@ class Manager(diagnostics_pb2_grpc.DiagnosticsServicer):
 
 
 class Answers:
-    async def answer_leader(self, question: Question) -> Facts:
+    async def answer(self, question: Question) -> Facts:
         if question.node is not None:
             return Facts(node=NodeFacts(hostname="w1"))
         if question.find is not None:
@@ -50,6 +52,19 @@ class Answers:
 
     def stop_watches(self) -> None:
         """It has none."""
+
+
+class Engine:
+    """An engine whose volume a running task has mounted."""
+
+    state = SimpleNamespace(value=SimpleNamespace(phase=EnginePhase.UP))
+
+    async def call(self, method: str, path: str, **_: Any) -> Any:
+        labels = {SERVICE_NAME_LABEL: "shop_db"}
+        return {
+            ("GET", "/volumes"): {"Volumes": [{"Name": "data", "Driver": "local"}]},
+            ("GET", "/containers/json"): [{"Names": ["/db"], "State": "running", "Labels": labels}],
+        }[method, path]
 
 
 @pytest.fixture
@@ -67,7 +82,8 @@ async def manager(tmp_path: Path) -> AsyncIterator[Any]:
 
         session: Any = SimpleNamespace(channel=channel, follow=lambda read: read(connection))
         answers: Any = Answers()
-        task = asyncio.create_task(listen(answers, session))
+        engine: Any = Engine()
+        task = asyncio.create_task(listen(answers, engine, session))
         yield manager
         task.cancel()
         await asyncio.wait({task})
@@ -79,3 +95,9 @@ async def test_questions_are_answered_whatever_happens(manager: Any) -> None:
     assert (await manager.ask(path=pb.PathQuestion())).error == "internal error: ZeroDivisionError"
     assert (await manager.ask(find=pb.FindQuestion())).error == "nothing found"
     assert (await manager.ask(node=pb.NodeQuestion())).facts.node.hostname == "w1"
+
+
+async def test_a_removal_names_the_service_that_holds_a_volume(manager: Any) -> None:
+    answer = await manager.ask(volume_removal={"project": "shop", "names": ["data"]})
+    (kept,) = answer.facts.remaining_volumes
+    assert (kept.name, kept.reason, kept.service) == ("data", "container db uses it", "shop_db")

@@ -9,7 +9,7 @@ from agent.lifecycle.supervision import first_of
 FUNCTIONS = {
     "flows": "agent.flows.recorder.FlowRecorder.run",
     "metrics": "agent.metrics.Metrics.run",
-    "diagnostics": "agent.diagnostics.listener._listen",
+    "diagnostics": "agent.api.leader_requests._listen",
     "service logs": "agent.tasks.runner.publish_logs",
     "service exec": "agent.tasks.runner.serve_commands",
     "path measurements": "agent.dataplane.paths.Paths.run",

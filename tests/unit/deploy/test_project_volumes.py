@@ -4,7 +4,7 @@ import pytest
 
 from swarm.api.docker.swarmkit.specs_pb2 import ServiceSpec
 from swarm.contract import STACK_LABEL
-from swarm.reports.volumes import ProjectVolume
+from swarm.reports.volumes import ProjectVolume, RemainingVolume
 from swarmctl.deploy.model import Project
 from swarmctl.deploy.project_volumes import VolumeChoice
 
@@ -103,19 +103,22 @@ def test_the_volumes_of_a_silent_node_include_those_with_placeholders():
 
 
 @pytest.mark.parametrize(
-    ("container", "is_awaited"),
-    [
-        (f"shop_db.1.{ID}", True),
-        (f"shop_agent.{ID}.{ID}", True),
-        (f"renamed.1.{ID}", True),
-        (f"shop_web.1.{ID}", False),
-        (f"blog_db.1.{ID}", False),
-        ("shop_backup", False),
-    ],
+    ("holder", "is_awaited"),
+    [("shop_db", True), ("renamed", True), ("shop_web", False), ("blog_db", False), ("", False)],
 )
-def test_only_the_containers_of_removed_services_are_awaited(container, is_awaited):
+def test_only_the_tasks_of_removed_services_are_awaited(holder, is_awaited):
     known = choice([service("renamed")], [service("shop_web")])
-    assert known.is_held_briefly(f"container {container} uses it") == is_awaited
+    assert known.is_held_briefly(RemainingVolume(reason="in use", service=holder)) == is_awaited
+
+
+@pytest.mark.parametrize(
+    ("container", "is_awaited"),
+    [(f"shop_db.1.{ID}", True), (f"shop_agent.{ID}.{ID}", True), ("shop_backup", False)],
+)
+def test_a_task_is_recognised_by_the_words_of_a_node(container, is_awaited):
+    """Compatibility with 0.13: its nodes send no more."""
+    volume = RemainingVolume(reason=f"container {container} uses it")
+    assert choice().is_held_briefly(volume) == is_awaited
 
 
 def test_a_silent_node_matters_unless_the_project_is_known_to_have_no_volumes():

@@ -12,6 +12,7 @@ import structlog
 
 from agent.engines.host import EnginePhase, HostEngine
 from swarm.contract import TASK_LABEL
+from swarm.docker.host_storage import SERVICE_NAME_LABEL
 from swarm.docker.replica_volumes import adopted_by
 from swarm.errors import SwarmError
 from swarm.reports.volumes import (
@@ -29,7 +30,7 @@ CLEANUP_SECONDS: Final = 10.0
 _COMPOSE_LABEL: Final = "com.docker.compose.project"
 _STOPPED: Final = frozenset({"created", "exited", "dead"})
 
-log = structlog.get_logger(component="diagnostics")
+log = structlog.get_logger(component="engine")
 
 
 async def find_project_volumes(
@@ -57,20 +58,22 @@ async def remove_volumes(engine: HostEngine, removal: VolumeRemoval) -> tuple[Re
         if volume.name not in removal.names:
             continue
         try:
-            reason = await _remove(engine, volume, removal.project, deadline)
+            kept = await _remove(engine, volume, removal.project, deadline)
         except SwarmError as error:
-            reason = str(error)
-        if reason:
-            remaining.append(RemainingVolume(name=volume.name, reason=reason))
+            kept = RemainingVolume(name=volume.name, reason=str(error))
+        if kept is not None:
+            remaining.append(kept)
     return tuple(remaining)
 
 
-async def _remove(engine: HostEngine, volume: ProjectVolume, project: str, deadline: float) -> str:
+async def _remove(
+    engine: HostEngine, volume: ProjectVolume, project: str, deadline: float
+) -> RemainingVolume | None:
     """Remove a volume and the project's stopped containers that hold it, or return why not."""
     if volume.is_shared:
-        return "it is shared storage"
+        return RemainingVolume(name=volume.name, reason="it is shared storage")
     if volume.project not in {"", project}:
-        return f"it belongs to project {volume.project}"
+        return RemainingVolume(name=volume.name, reason=f"it belongs to project {volume.project}")
     listed = (await engine.call("GET", "/volumes")).get("Volumes") or ()
     existing = {entry["Name"]: entry for entry in listed}
     adopted = adopted_by(existing.get(volume.name, {}))
@@ -82,13 +85,20 @@ async def _remove(engine: HostEngine, volume: ProjectVolume, project: str, deadl
     for container in users:
         is_left_over = container["State"] in _STOPPED and _project_of(container) == project
         if not is_left_over:
-            return f"container {container['Names'][0].removeprefix('/')} uses it"
+            return _held_by(container, volume.name)
     for container in users:
         await engine.call("DELETE", f"/containers/{container['Id']}")
     for name in names:
         await engine.call("DELETE", f"/volumes/{quote(name, safe='')}")
     log.info("volume.removed", volume=volume.name, project=project)
-    return ""
+    return None
+
+
+def _held_by(container: Mapping[str, Any], volume: str) -> RemainingVolume:
+    # Compatibility with 0.13: its clients find the service in exactly these words.
+    reason = f"container {container['Names'][0].removeprefix('/')} uses it"
+    service = (container.get("Labels") or {}).get(SERVICE_NAME_LABEL, "")
+    return RemainingVolume(name=volume, reason=reason, service=service)
 
 
 async def _users(engine: HostEngine, names: list[str]) -> list[Any]:

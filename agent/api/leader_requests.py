@@ -1,4 +1,7 @@
-"""Receives diagnostic queries from other nodes through a manager, and sends back the answers."""
+"""Receives the requests that the leader relays to this node, and sends back the answers.
+
+All are diagnostic queries, except the removal of volumes, which only the leader itself can send.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +12,15 @@ import grpc.aio
 import structlog
 
 from agent.diagnostics.answers import Answers
+from agent.engines.host import HostEngine
+from agent.engines.project_volumes import remove_volumes
 from agent.lifecycle.side_jobs import SIDE_JOBS, SideJob
 from agent.session.service import Session
 from swarm.api import codec
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1.diagnostics_pb2_grpc import DiagnosticsStub
 from swarm.errors import SwarmError
-from swarm.reports.facts import Question
+from swarm.reports.facts import Facts, Question
 
 MAX_QUESTIONS: Final = 32
 """Maximum number of queries that are handled concurrently. Further queries wait."""
@@ -25,18 +30,18 @@ ANSWER_TIMEOUT: Final = 10.0
 log = structlog.get_logger(component="diagnostics")
 
 
-async def listen(answers: Answers, session: Session) -> None:
-    """Answer diagnostic queries whenever there is a session with a manager, until cancelled."""
-    await SIDE_JOBS.run(SideJob.DIAGNOSTICS, lambda: _listen(answers, session))
+async def listen(answers: Answers, engine: HostEngine, session: Session) -> None:
+    """Answer requests whenever there is a session with a manager, until cancelled."""
+    await SIDE_JOBS.run(SideJob.DIAGNOSTICS, lambda: _listen(answers, engine, session))
 
 
-async def _listen(answers: Answers, session: Session) -> None:
+async def _listen(answers: Answers, engine: HostEngine, session: Session) -> None:
     free = asyncio.Semaphore(MAX_QUESTIONS)
 
     async def read_questions(channel: grpc.aio.Channel) -> None:
         async for message in DiagnosticsStub(channel).Listen(pb.ListenRequest()):
             await free.acquire()
-            task = group.create_task(_answer(answers, session, message))
+            task = group.create_task(_answer(answers, engine, session, message))
             task.add_done_callback(lambda _: free.release())
 
     try:
@@ -46,10 +51,16 @@ async def _listen(answers: Answers, session: Session) -> None:
         answers.stop_watches()
 
 
-async def _answer(answers: Answers, session: Session, message: pb.ListenResponse) -> None:
+async def _answer(
+    answers: Answers, engine: HostEngine, session: Session, message: pb.ListenResponse
+) -> None:
     answer = pb.AnswerRequest(id=message.id)
     try:
-        facts = await answers.answer_leader(codec.decode(Question, message.question))
+        question = codec.decode(Question, message.question)
+        if question.volume_removal is None:
+            facts = await answers.answer(question)
+        else:
+            facts = Facts(remaining_volumes=await remove_volumes(engine, question.volume_removal))
         answer.facts.CopyFrom(codec.encode(facts))
     except (SwarmError, OSError) as error:
         answer.error = str(error) or type(error).__name__
