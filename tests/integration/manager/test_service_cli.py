@@ -322,13 +322,13 @@ async def test_an_update_drops_a_stored_architecture_constraint(swarm: Any, api:
     constraints = ["engine.labels.overswarm.images==amd64", "node.id==none"]
     task = {"ContainerSpec": {"Image": "app"}, "Placement": {"Constraints": constraints}}
     spec = {"Name": "web", "TaskTemplate": task}
-    service_id = (await asyncio.to_thread(client.call, "POST", "/services/create", spec))["ID"]
-    stored = swarm.view.services.require(service_id)
-    assert list(stored.spec.task.placement.constraints) == constraints
-    update = path("services", "web", "update", version=stored.meta.version.index)
+    await asyncio.to_thread(client.call, "POST", "/services/create", spec)
+    before = await asyncio.to_thread(client.get, path("services", "web"))
+    assert before["Spec"]["TaskTemplate"]["Placement"]["Constraints"] == constraints
+    update = path("services", "web", "update", version=before["Version"]["Index"])
     await asyncio.to_thread(client.call, "POST", update, spec)
-    placement = swarm.view.services.require(service_id).spec.task.placement
-    assert list(placement.constraints) == ["node.id==none"]
+    after = await asyncio.to_thread(client.get, path("services", "web"))
+    assert after["Spec"]["TaskTemplate"]["Placement"]["Constraints"] == ["node.id==none"]
 
 
 @pytest.mark.long
