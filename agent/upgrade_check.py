@@ -66,10 +66,10 @@ def cluster_refusal(release: str, run_dir: Path) -> str:
     does not answer, list no nodes.
     """
     previous = _previous(release)
-    command = [Path(sys.executable).with_name("swarm"), "node", "ls", "--format", "{{json .}}"]
+    swarm = Path(sys.executable).with_name("swarm")
     try:
         listing = subprocess.run(
-            command,
+            [swarm, "node", "ls", "--format", "{{json .}}"],
             env={"SWARM_HOST": f"unix://{run_dir}/swarm.sock"},
             stdin=subprocess.DEVNULL,
             capture_output=True,
