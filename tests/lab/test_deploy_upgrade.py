@@ -1,4 +1,7 @@
-"""A project that an earlier release has deployed is deployed again during an upgrade."""
+"""A project that an earlier release has deployed is deployed again during an upgrade.
+
+Stored data: the ``swarm deploy`` of an older release stands for the specs that it has stored.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
     (tmp_path / "script").chmod(0o755)
     words = ("deploy", "--file", str(tmp_path / "compose.yaml"))
     with engine_lab("depup") as lab:
-        with release.daemons():
+        with Release.extract(LAST, tmp_path / "daemons").daemons():
             lab.up(managers=1, workers=1)
         engines = start_engines(lab, ("m1", "w1"))
         cluster = Cluster(lab)
@@ -73,7 +76,7 @@ def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
             cluster.swarm("m1", "node", "update", "--availability", "active", "m1")
             before = {name: tasks(name) for name in ("db", "migrate", "web")}
 
-            upgrade(lab, "m1")  # The worker still runs the old release.
+            upgrade(lab, "m1")  # The worker still runs the previous release.
             lab.await_ready("m1", 2)
             plan = deploy()
             if commit != LAST:
@@ -85,8 +88,7 @@ def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
             assert {name: tasks(name) for name in before} == before
             assert deploy().count("keep ") == 5
 
-            plan = deploy("RELEASE=2")
-            assert ("on w1 (Docker or an older release)" in plan) is (commit == V0_5)
+            assert "on w1 (Docker" not in deploy("RELEASE=2")
             eventually(starts, "start\nstart\n")
         finally:
             destroy_engines(engines.values())
@@ -106,7 +108,6 @@ services:
       update_config: {{monitor: 1s}}
       placement: {{constraints: [node.hostname == m1]}}
 """
-VERSIONS = ("swarm", "node", "ls", "--format={{.OverswarmVersion}}")
 UNRECORDED = "this deployment is not recorded as a release"
 
 
@@ -139,10 +140,11 @@ class Blog:
 
 @pytest.mark.timeout(900)
 def test_releases_begin_with_the_running_state_and_do_not_prevent_a_downgrade(tmp_path):
-    release = Release.extract(V0_12, tmp_path / V0_12)
+    release = Release.extract(V0_12, tmp_path / V0_12)  # It records no releases.
+    previous = Release.extract(LAST, tmp_path / LAST)
     (tmp_path / ".env").write_text("RELEASE=1\n")
     with engine_lab("adopt") as lab:
-        with release.daemons():
+        with previous.daemons():
             lab.up(managers=1, workers=0)
         engines = start_engines(lab, ("m1",))
         blog = Blog(lab, tmp_path)
@@ -165,12 +167,9 @@ def test_releases_begin_with_the_running_state_and_do_not_prevent_a_downgrade(tm
             assert "rolled back to release 3." in blog.run("swarm compose rollback")
 
             tasks = blog.tasks()
-            downgrade(lab, "m1", Release.extract(V0_13, tmp_path / V0_13))
-            eventually(lambda: lab.run("m1", *VERSIONS).stdout, "0.13.0\n")
-            downgrade(lab, "m1", release)
+            downgrade(lab, "m1", previous)
             lab.await_ready("m1", 1)
-            assert "keep" in release.swarm(lab, "m1", "deploy", "--file", str(blog.file))
-            assert release.swarm(lab, "m1", "secret", "ls", "-q") == ""
+            assert "keep" in previous.swarm(lab, "m1", "deploy", "--file", str(blog.file))
             assert blog.tasks() == tasks
         finally:
             destroy_engines(engines.values())

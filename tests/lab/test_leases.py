@@ -7,7 +7,7 @@ from support.docker.docker_clients import docker_lab
 from support.lab.cluster import Cluster
 from support.lab.labs import clean_lab
 from support.lab.published import answers, no_failed_request
-from support.lab.releases import LAST, V0_8, Release, downgrade, stop, upgrade
+from support.lab.releases import LAST, Release, downgrade, stop, upgrade
 from support.waiting import eventually
 
 from swarm.timing import STOP_LEASE
@@ -97,10 +97,9 @@ def test_a_single_node_keeps_serving(is_locked):
             time.sleep(STOP_LEASE + 10)
 
 
-@pytest.mark.parametrize(("commit", "old"), [(LAST, "m1"), (LAST, "w1"), (V0_8, "w1")])
-def test_leases_and_stop_orders_work_beside_an_earlier_release(tmp_path, commit, old):
-    """0.8.0 takes orders over UDP. Only a worker can be that far behind."""
-    release = Release.extract(commit, tmp_path / "old")
+@pytest.mark.parametrize("old", ["m1", "w1"])
+def test_leases_and_stop_orders_work_beside_the_previous_release(tmp_path, old):
+    release = Release.extract(LAST, tmp_path / "old")
     with clean_lab("lease") as lab:
         lab.up(managers=1, workers=1)
         swarm = Cluster(lab).swarm

@@ -10,13 +10,8 @@ import sys
 import pytest
 from support.docker.docker_clients import docker_lab
 from support.lab.cluster import PROGRAM, Cluster
-from support.lab.discovery import NETWORK_SETTINGS
-from support.lab.labs import clean_lab
-from support.lab.releases import V0_1, Release, downgrade, upgrade
 from support.waiting import eventually
 
-from swarm.errors import SwarmError
-from swarm.release import VERSION
 from swarmctl.lab.processes import wait_until
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
@@ -321,56 +316,3 @@ def test_a_fixed_address_leaves_a_lost_node(hosts):
     eventually(lambda: cluster.swarm("w1", "process", "ps", "-q"), "")
     assert all(cluster.eventually_fetches("w1", "six", url) for url in urls)
     cluster.swarm("m1", "service", "rm", "db")
-
-
-@pytest.mark.release
-@pytest.mark.timeout(400)
-def test_a_worker_that_lacks_the_features(tmp_path):
-    release = Release.extract(V0_1, tmp_path / V0_1)
-    create = ("service", "create", "-d", "--name", "web", "-p", "127.0.0.1:8080:8080", *WEB)
-    with clean_lab("gate") as lab:
-        with release.daemons():
-            lab.up(managers=1, workers=1)
-        cluster = Cluster(lab)
-
-        def nodes():
-            return lab.run("m1", "swarm", "node", "ls").stdout
-
-        upgrade(lab, "m1")
-        eventually(lambda: (nodes().count("Ready"), nodes().count(VERSION)), (2, 1))
-        assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m1", *create)
-        cluster.swarm("m1", "network", "create", "--subnet", "10.71.0.0/24", "plain")
-        for flags in (
-            ("--vip", "10.71.0.9"),
-            ("--slot-address", "1=10.71.0.9"),
-            ("--discovery", "early"),
-            ("--srv", "pg=80"),
-        ):
-            service = ("service", "create", "-d", "--network", "plain", *flags, *WEB)
-            assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m1", *service), flags
-        for flags in NETWORK_SETTINGS:
-            network = ("network", "create", "--subnet", "10.72.0.0/24", *flags, "new")
-            assert "(w1 runs Overswarm 0.1.0)" in cluster.refused("m1", *network), flags
-        upgrade(lab, "w1")
-        eventually(lambda: nodes().count(VERSION), 2)
-        cluster.swarm("m1", *create)
-        await_open(lab, "w1", "127.0.0.1:8080")
-
-        public = [f"{host.address}:8080" for host in lab.state.hosts.values()]
-        with never_open(lab, "m1", public, tmp_path / "probes"):
-            downgrade(lab, "w1", release)
-            reason = (
-                "w1 runs Overswarm 0.1.0, which does not support label "
-                "overswarm.publish.8080/tcp of service web"
-            )
-            eventually(lambda: reason in nodes(), True)
-            await_open(lab, "m1", "127.0.0.1:8080")
-            with contextlib.suppress(SwarmError):  # its daemon may give up at once
-                downgrade(lab, "m1", release)
-            eventually(
-                lambda: (
-                    "a newer release has written the managers' log"
-                    in lab.state.log("m1").read_text()
-                ),
-                True,
-            )

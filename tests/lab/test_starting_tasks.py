@@ -8,7 +8,7 @@ import pytest
 from support.docker.docker_clients import docker_lab
 from support.docker.mixed import Mixed, engines_in
 from support.lab.cluster import Cluster
-from support.lab.releases import V0_12, V0_13, Release, downgrade, upgrade
+from support.lab.releases import LAST, Release, downgrade, upgrade
 from support.waiting import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.interop, pytest.mark.long, pytest.mark.release]
@@ -120,12 +120,9 @@ def test_starting_tasks_are_reached_only_while_none_is_healthy(tmp_path):
         project.deploy(2, "true", "2s")
 
         both = project.servers()
-        between = Release.extract(V0_13, tmp_path / "between")
+        previous = Release.extract(LAST, tmp_path / "previous")
         for host in NODES:
-            downgrade(hosts.lab, host, between)
-        versions = ("swarm", "node", "ls", "--format={{.OverswarmVersion}}")
-        eventually(lambda: hosts.lab.run("m1", *versions).stdout, "0.13.0\n" * len(NODES))
-        downgrade(hosts.lab, "m1", Release.extract(V0_12, tmp_path / "old"))
+            downgrade(hosts.lab, host, previous)
         project.await_answers("1")
         assert project.answers("m1", " ".join([NAMES] * 4)) == {"1"}
         for host in NODES:

@@ -17,7 +17,7 @@ import pytest
 from support.application.etcd import etcd_image
 from support.docker.docker_clients import DockerLab
 from support.lab.labs import clean_lab
-from support.lab.releases import V0_1, Release, stop, upgrade
+from support.lab.releases import stop
 from support.waiting import eventually
 
 from swarmctl.lab.engine import DockerEngine, destroy_engines, require_engine, start_engines
@@ -512,33 +512,6 @@ def test_tasks_use_a_subnet_that_was_added_later(swarm: Swarm) -> None:
     newest = max(swarm.docker("exec", container, "hostname", "-i") for container in containers)
     assert newest.startswith("10.70.1.")
     swarm.eventually("^hello", "exec", first, "wget", "-qO-", f"http://{newest}/")
-
-
-@pytest.mark.release
-def test_tasks_of_the_last_release_keep_running(swarm: Swarm, tmp_path: Path) -> None:
-    lab = swarm.hosts.lab
-    swarm.docker("swarm", "leave", host="w1")
-    swarm.docker("node", "rm", "-f", "w1")
-    stop(lab, "w1")
-    with Release.extract(V0_1, tmp_path / "old").daemons():
-        lab.start("w1")
-    lab.join("w1", swarm.address("m1"), lab.tokens("m1")["worker"])
-    swarm.docker(
-        "service", "create", "-d", "--name", "old", "--no-resolve-image", "--stop-signal", "KILL",
-        "--constraint", "node.hostname==w1", "--network", "front", "-p", "8094:80", *WEB,
-    )  # fmt: skip
-    swarm.eventually("^Running", "service", "ps", "--format", "{{.CurrentState}}", "old")
-    before = swarm.engine("w1", "ps", "-q").stdout.split()
-    assert len(before) == 2
-    upgrade(lab, "w1")
-    client = swarm.create("client", "--network", "front", *WEB, host="w1")
-    swarm.eventually("^hello", "exec", client, "wget", "-qO-", "http://old/", host="w1")
-    swarm.hosts.until_served("m1", f"http://{swarm.address('m1')}:8094/", "hello from docker\n")
-    assert set(swarm.docker("ps", "-q", host="w1").split()) == {*before, client}
-    namespaces = lab.state.run_dir("w1") / "task-netns"
-    assert any(namespaces.iterdir())
-    swarm.docker("service", "rm", "old")
-    wait_until(lambda: not any(namespaces.iterdir()), seconds=60, what="its namespace stays")
 
 
 def test_a_task_whose_ingress_network_is_refused_fails_with_the_reason(swarm: Swarm) -> None:

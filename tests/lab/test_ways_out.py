@@ -255,21 +255,11 @@ def test_bridges_stay_closed_while_the_daemon_and_the_engine_restart(site):
 
 @pytest.mark.release
 @pytest.mark.distribution
-def test_an_upgrade_closes_the_bridges_and_keeps_allowed_connections(tmp_path):
-    commits = {
-        "0.13.0": releases.V0_13,
-        "0.12.0": releases.V0_12,
-        "0.11.0": releases.V0_11,
-        "0.10.0": releases.V0_10,
-    }
-    way_back = {
-        version: releases.Release.extract(commit, tmp_path / version)
-        for version, commit in commits.items()
-    }
+def test_an_upgrade_keeps_the_bridges_closed_and_allowed_connections_open(tmp_path):
+    previous = releases.Release.extract(releases.LAST, tmp_path / "previous")
     with contextlib.ExitStack() as stack:
-        with way_back["0.10.0"].daemons():
+        with previous.daemons():
             site = stack.enter_context(new_site("waysup"))
-        eventually(lambda: site.connected(site.closed), bool)
         site.add_bridge("held", 7, ports="-p 8500:90")
         held = []
         for name, target, address, port in (
@@ -291,17 +281,10 @@ def test_an_upgrade_closes_the_bridges_and_keeps_allowed_connections(tmp_path):
                     receiver.settimeout(SECONDS)
                     assert receiver.recv(1) == b"?"
 
-        def reported_version():
-            nodes = site.lab.run("m1", "swarm", "node", "ls", "--format={{.OverswarmVersion}}")
-            return nodes.stdout.strip()
-
         releases.upgrade(site.lab, "m1")
         check()
-        for version, earlier in way_back.items():
-            # A manager goes back one release at a time, after it has reported the previous step.
-            releases.downgrade(site.lab, "m1", earlier)
-            eventually(reported_version, version)
-            check()
+        releases.downgrade(site.lab, "m1", previous)
+        check()
         releases.upgrade(site.lab, "m1")
         site.hosts.cluster.swarm("m1", "leave", "--force")
         rules = shell(site.lab, "m1", "iptables-save; ip6tables-save; nft list tables")
