@@ -25,7 +25,7 @@ Start with ``networks`` or ``services``.
 - ``subnets``, ``addresses``, ``endpoints``: allocate subnets, VNIs, IP addresses, virtual IPs and
   published ports.
 - ``network_spec``, ``service_spec``, ``service_container``, ``runtime_spec``, ``annotations``,
-  ``compat_labels``, ``new_settings``: validation.
+  ``stored_labels``, ``new_settings``: validation.
 - ``fixed_addresses``, ``service_addressing``, ``network_options``, ``policy``, ``devices``,
   ``allowlists``, ``default_encryption``: Overswarm's own labels and driver options.
 - ``features``, ``requirements``: settings that only some nodes support.

@@ -14,7 +14,6 @@ from typing import Final
 
 from manager.cluster import homes, schedules
 from manager.cluster.allowlists import check_allowlists
-from manager.cluster.compat_labels import check_changes
 from manager.cluster.edits import continues_deployment, edited
 from manager.cluster.endpoints import allocate_endpoint
 from manager.cluster.policy import check_service_policy, is_limited
@@ -24,6 +23,7 @@ from manager.cluster.runtime_spec import files_of, with_file_ids
 from manager.cluster.secrets import check_files_exist
 from manager.cluster.service_addressing import addressing_of
 from manager.cluster.service_spec import is_job, mode_of, service_networks
+from manager.cluster.stored_labels import check_changes
 from manager.cluster.tasks import is_active, is_current
 from manager.cluster.writers import with_claims
 from manager.store import Transaction, View

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from manager.cluster.compat_labels import check_changes
 from manager.cluster.networks import prepare_networks
 from manager.cluster.new_settings import check_new_rules, check_new_settings
 from manager.cluster.service_spec import MAX_SPEC, check_docker_settings, check_own_settings
 from manager.cluster.services import create_service, roll_back_service, update_service
+from manager.cluster.stored_labels import check_changes
 from manager.cluster.writers import check_writers
 from manager.store import Transaction
 from swarm.api import codec

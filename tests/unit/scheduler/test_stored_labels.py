@@ -6,9 +6,9 @@ import pytest
 from support.managers.scheduling.queries import deploy, running
 from support.managers.scheduling.services import labelled
 
-from manager.cluster.compat_labels import check_changes
 from manager.cluster.service_spec import check_own_settings
 from manager.cluster.services import update_service
+from manager.cluster.stored_labels import check_changes
 from swarm.errors import InvalidArgumentError
 from swarm.settings import devices
 
