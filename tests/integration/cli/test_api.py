@@ -84,7 +84,9 @@ def test_a_silent_server_is_an_error(server):
 
 
 def test_a_refusal_arrives_although_the_body_was_not_read(server):
-    server.answer(b'HTTP/1.1 404 Not Found\r\n\r\n{"message": "no such thing"}')
+    server.answer(
+        b'HTTP/1.1 404 Not Found\r\nContent-Length: 28\r\n\r\n{"message": "no such thing"}'
+    )
     with pytest.raises(NotFoundError, match="no such thing"):
         server.api.call("POST", "/a", "x" * (4 << 20))
 
