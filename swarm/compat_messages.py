@@ -44,16 +44,6 @@ def clone_addresses(node_message: str) -> list[str]:
     return addresses.split(", ")
 
 
-def is_unknown_node(error: str, node_id: str) -> bool:
-    """Return whether a manager has refused a session because it does not know the node."""
-    return error.endswith(f"node {node_id} not found")
-
-
-def is_removed_node(error: str, node_id: str) -> bool:
-    """Return whether a manager has refused a session because the node was removed."""
-    return f"node {node_id} was removed from this cluster" in error
-
-
 def split_obstacle(message: str) -> tuple[str, str]:
     """Split an update's message into its status and its "waiting for ..." clause, if any.
 

@@ -152,6 +152,9 @@ Such a call waits for an election, but fails at once if the leader has been miss
 RETRY_AFTER_KEY: Final = "overswarm-retry-after"
 """gRPC trailer with the number of seconds to wait before retrying a call to a busy manager."""
 
+DENIAL_KEY: Final = "overswarm-denial"
+"""gRPC trailer with a :class:`swarm.errors.Denial`."""
+
 # Labels and driver options
 
 EXHAUSTED_KEY_LABEL: Final = "overswarm.worn-key"
@@ -190,7 +193,10 @@ It is followed by their addresses and a remedy.
 """
 
 CLONE_REFUSAL: Final = "this host is a clone of node "
-"""Prefix of the error that managers return to a host that uses another node's identity."""
+"""Prefix of the error that managers return to a host that uses another node's identity.
+
+Compatibility with 0.13: its nodes and managers tell that error only by these words.
+"""
 
 AGENT_VERSION_LABEL: Final = "overswarm.version"
 """Engine label that distinguishes our agent from a Docker engine.

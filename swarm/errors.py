@@ -2,7 +2,19 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import ClassVar, Final
+
+
+class Denial(StrEnum):
+    """Why a manager has refused a call, where the caller acts on that. The values are sent."""
+
+    REMOVED_NODE = "removed-node"
+    UNKNOWN_NODE = "unknown-node"
+    CLONE = "clone"
+    """Another host has the caller's node ID."""
+    MAY_NOT_FORWARD = "may-not-forward"
+    """The caller has forwarded a call, but is no manager any more."""
 
 
 class SwarmError(Exception):
@@ -13,6 +25,10 @@ class SwarmError(Exception):
 
     retryable: ClassVar[bool] = False
     """Whether the same call can succeed later, without any change by the user."""
+
+    def __init__(self, *args: object, denial: Denial | None = None) -> None:
+        super().__init__(*args)
+        self.denial = denial
 
 
 class InvalidArgumentError(SwarmError):

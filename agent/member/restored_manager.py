@@ -22,7 +22,6 @@ from agent.member.manager_client import ManagerClient
 from agent.member.restore_notice import PREFIX, RestoreNotice, notice_untrusted, sign_notice
 from agent.member.state import MemberInfo
 from agent.session.events import SessionEvent, SessionLost, SessionOpened
-from swarm.compat_messages import is_unknown_node
 from swarm.contract import GOSSIP_PORT
 from swarm.errors import SwarmError, WireError
 from swarm.identity.certs import Credentials
@@ -151,14 +150,14 @@ class RestoreWatcher:
                 self._lost_at = self._notice = None
                 self._stranger_to = ""
                 self._accepting.clear()
-            case SessionLost(peer=peer, reason=reason):
+            case SessionLost(peer=peer):
                 if self._lost_at is None:
                     self._lost_at = self._clock()
                 if peer is not None and event.was_accepted:
                     self._accepting.add(peer.addr)
                 elif peer is not None:
                     self._accepting.discard(peer.addr)
-                if peer is not None and is_unknown_node(reason, self._info.node_id):
+                if peer is not None and event.is_unknown:
                     self._stranger_to = peer.addr
                 self._is_removed = event.is_removed
             case _:

@@ -37,8 +37,8 @@ from agent.session.events import (
     TaskRemoved,
 )
 from agent.session.managers import FAILURE, SUCCESS, ManagerList
-from swarm.compat_messages import is_removed_node
 from swarm.contract import KEY_SUBSYSTEMS, KEYS_PER_SUBSYSTEM
+from swarm.errors import Denial
 from swarm.model import (
     EncryptionKey,
     IssuanceState,
@@ -148,7 +148,7 @@ class SessionCore:
         keys: tuple[EncryptionKey, ...] = (),
     ) -> None:
         self._rng = rng
-        self._node_id = node_id
+        self.node_id = node_id
         self._is_removed = False  # as a manager has said since the last session
         self._desired_role = role
         self._root_pem = root_pem
@@ -413,6 +413,7 @@ class SessionCore:
         *,
         is_cut_off: bool = False,
         was_accepted: bool = True,
+        denial: Denial | None = None,
     ) -> None:
         """End the session after a call has failed, and schedule the next attempt.
 
@@ -425,11 +426,11 @@ class SessionCore:
             return
         if self.peer is not None and retry_after is None:
             self.managers.observe(self.peer, FAILURE)
-        self._is_removed |= is_removed_node(reason, self._node_id)
+        self._is_removed |= denial is Denial.REMOVED_NODE
         waited = now - self._registering_since if self._deadline else 0.0
         if is_cut_off and waited >= SLOW_ATTEMPT:
             self._backoff = 0.0  # No backoff: the attempt was slow, and reached no manager.
-        self._pause(reason, now, retry_after, was_accepted=was_accepted)
+        self._pause(reason, now, retry_after, was_accepted=was_accepted, denial=denial)
 
     # -- transitions -------------------------------------------------------------------------
 
@@ -481,6 +482,7 @@ class SessionCore:
         retry_after: float | None = None,
         *,
         was_accepted: bool = False,
+        denial: Denial | None = None,
     ) -> None:
         self._is_told_to_wait = self._keeps_connection = retry_after is not None
         if retry_after is None:
@@ -510,6 +512,7 @@ class SessionCore:
                 keeps_connection=self._keeps_connection,
                 was_accepted=was_accepted,
                 is_removed=self._is_removed,
+                is_unknown=denial is Denial.UNKNOWN_NODE,
             )
         )
 

@@ -112,6 +112,8 @@ class SessionLost:
     """Whether the peer accepted the TCP connection."""
     is_removed: bool = False
     """Whether a manager has said since the last session that this node was removed."""
+    is_unknown: bool = False
+    """Whether the peer has refused the session because it does not know this node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

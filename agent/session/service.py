@@ -45,8 +45,14 @@ from swarm.api.docker.swarmkit import (
     resource_pb2,
     resource_pb2_grpc,
 )
-from swarm.contract import CLONE_REFUSAL
-from swarm.errors import SwarmError, UnavailableError, UnimplementedError, WireError, error_of
+from swarm.errors import (
+    Denial,
+    SwarmError,
+    UnavailableError,
+    UnimplementedError,
+    WireError,
+    error_of,
+)
 from swarm.identity.certs import MANAGER_NAME, CertificateError
 from swarm.model import (
     EncryptionKey,
@@ -474,15 +480,18 @@ class Session:
         """Make a gRPC call, and end the session if it fails."""
         manager = connection.peer.addr
         retry_after: float | None = None
+        denial: Denial | None = None
         is_cut_off = False
         was_accepted = True
         alternative: Peer | None = None
         try:
             await call(connection)
         except grpc.aio.AioRpcError as error:
-            if (error.details() or "").startswith(CLONE_REFUSAL):
+            trailers = tuple(error.trailing_metadata() or ())
+            denial = wire.denial_untrusted(trailers, error.details() or "", self._core.node_id)
+            if denial is Denial.CLONE:
                 self._inputs.put_nowait(partial(self._core.on_clone, connection.epoch))
-            retry_after = wire.retry_after_untrusted(error.trailing_metadata() or ())
+            retry_after = wire.retry_after_untrusted(trailers)
             reason = f"manager {manager}: {explain(error, 'it')}"
             if error.code() in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}:
                 dial_error = self._dialer.last_error(manager)
@@ -505,6 +514,7 @@ class Session:
                 retry_after,
                 is_cut_off=is_cut_off,
                 was_accepted=was_accepted,
+                denial=denial,
             )
         )
         if alternative is not None:

@@ -15,8 +15,8 @@ from agent.session.events import AssignmentsUpdate, File, FileKey, SessionUpdate
 from swarm.api import codec
 from swarm.api.docker.swarmkit import dispatcher_pb2
 from swarm.api.overswarm.v1 import networks_pb2
-from swarm.contract import RETRY_AFTER_KEY
-from swarm.errors import WireError
+from swarm.contract import CLONE_REFUSAL, DENIAL_KEY, RETRY_AFTER_KEY
+from swarm.errors import Denial, WireError
 from swarm.identity.certs import MAX_PEM
 from swarm.model import Driver, EncryptionKey, Network, Node, Task, WeightedPeer
 from swarm.presence import LiveTasks
@@ -43,6 +43,24 @@ def retry_after_untrusted(metadata: Iterable[tuple[str, str | bytes]]) -> float 
         if key == RETRY_AFTER_KEY and _SECONDS.fullmatch(str(value)):
             return float(value)
     return None
+
+
+def denial_untrusted(
+    metadata: Iterable[tuple[str, str | bytes]], text: str, node_id: str
+) -> Denial | None:
+    """Return why a manager has refused this node, given a call's trailers and its error."""
+    for key, value in metadata:
+        if key == DENIAL_KEY:
+            return next((denial for denial in Denial if denial == value), None)
+    if f"node {node_id} was removed from swarm" in text:  # Docker's managers send only words.
+        return Denial.REMOVED_NODE
+    # Compatibility with 0.13: so do its managers.
+    if text.startswith(CLONE_REFUSAL):
+        return Denial.CLONE
+    return {
+        f"node {node_id} was removed from this cluster": Denial.REMOVED_NODE,
+        f"node {node_id} not found": Denial.UNKNOWN_NODE,
+    }.get(text)
 
 
 def session_untrusted(message: dispatcher_pb2.SessionMessage) -> SessionUpdate:

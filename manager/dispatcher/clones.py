@@ -19,7 +19,7 @@ from typing import Final
 
 from swarm.compat_messages import clone_addresses
 from swarm.contract import CLONE_PREFIX, CLONE_REFUSAL
-from swarm.errors import BusyError, ConflictError
+from swarm.errors import BusyError, ConflictError, Denial
 from swarm.util.durations import SECOND
 
 PROOF_HEARTBEATS: Final = 2
@@ -112,7 +112,8 @@ class Clones:
             self.changed.add(node_id)
         raise ConflictError(
             f"{CLONE_REFUSAL}{node_id}, which runs at {holder.address}: run"
-            " 'swarm leave --force' here, and join the swarm again"
+            " 'swarm leave --force' here, and join the swarm again",
+            denial=Denial.CLONE,
         )
 
     def has_moved(self, node_id: str, address: str) -> bool:

@@ -54,6 +54,7 @@ from manager.store import Change, Store, Transaction
 from swarm.compat_messages import is_refusal
 from swarm.contract import REFUSED_PREFIX
 from swarm.errors import (
+    Denial,
     InvariantError,
     NotFoundError,
     PermissionDeniedError,
@@ -271,7 +272,9 @@ class Dispatcher:
         node while it has no daemon. ``silence`` is the time since it last heard from a manager.
         """
         self._check_running()
-        node = self._store.view.nodes.require(node_id)
+        node = self._store.view.nodes.get(node_id)
+        if node is None:  # Compatibility with 0.13: its nodes look for exactly these words.
+            raise NotFoundError(f"node {node_id} not found", denial=Denial.UNKNOWN_NODE)
         if silence is not None:
             refuse_node_of_live_swarm(node, self._clock.wall() - silence)
         manager = self._managers().get(node_id)
@@ -809,4 +812,6 @@ def _why_incompatible(node_id: str, description: NodeDescription) -> str:
 
 
 def _removed(node_id: str) -> NotFoundError:
-    return NotFoundError(f"node {node_id} was removed from this cluster")
+    # Compatibility with 0.13: its nodes look for exactly these words.
+    text = f"node {node_id} was removed from this cluster"
+    return NotFoundError(text, denial=Denial.REMOVED_NODE)

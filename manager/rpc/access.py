@@ -19,7 +19,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from manager.store import Store
 from swarm.api.overswarm.v1 import options_pb2
 from swarm.contract import REQUEST_ID_KEY, VERSION_KEY
-from swarm.errors import InvariantError, PermissionDeniedError
+from swarm.errors import Denial, InvariantError, PermissionDeniedError
 from swarm.identity.certs import Identity, PeerIdentity, Role
 from swarm.identity.ids import ID_LENGTH
 from swarm.model import NodeRole
@@ -238,12 +238,12 @@ def check_access(
     original = _original_caller(metadata)
     if original is not None:
         if member is None or member.role is not Role.MANAGER:
-            raise PermissionDeniedError(MAY_NOT_FORWARD)
+            raise PermissionDeniedError(MAY_NOT_FORWARD, denial=Denial.MAY_NOT_FORWARD)
         peer = original
         member = member_of(peer.identity)
     if not access.open:
         if member is None:
-            raise PermissionDeniedError(_why_not_member(peer.identity, cluster_id))
+            raise _not_a_member(peer.identity, cluster_id)
         if member.role not in access.roles:
             allowed = ", ".join(sorted(access.roles))
             raise PermissionDeniedError(
@@ -272,14 +272,19 @@ def _member(identity: Identity | None, cluster_id: str, removed: Container[str])
     return identity
 
 
-def _why_not_member(identity: Identity | None, cluster_id: str) -> str:
+def _not_a_member(identity: Identity | None, cluster_id: str) -> PermissionDeniedError:
     if identity is None:
-        return "this call needs a client certificate of this cluster"
+        return PermissionDeniedError("this call needs a client certificate of this cluster")
     if identity.cluster_id != cluster_id:
-        return f"the client certificate belongs to another cluster ({identity.cluster_id})"
+        return PermissionDeniedError(
+            f"the client certificate belongs to another cluster ({identity.cluster_id})"
+        )
     if identity.role not in {Role.WORKER, Role.MANAGER}:
-        return f"client certificate {identity.node_id} was revoked"
-    return f"node {identity.node_id} was removed from this cluster"
+        return PermissionDeniedError(f"client certificate {identity.node_id} was revoked")
+    # Compatibility with 0.13: its nodes look for exactly these words.
+    return PermissionDeniedError(
+        f"node {identity.node_id} was removed from this cluster", denial=Denial.REMOVED_NODE
+    )
 
 
 def _original_caller(metadata: Metadata) -> PeerIdentity | None:

@@ -22,8 +22,8 @@ from manager.dispatcher.admission import TermEndedError
 from manager.replication import DroppedError, NotLeaderError, QuorumLostError
 from manager.rpc.access import MAY_NOT_FORWARD, Caller, forwarding_metadata
 from manager.rpc.leader import Leader, LeaderTracker
-from swarm.contract import FROM_MANAGER_KEY, OPTIONAL_KEY, REQUEST_ID_KEY
-from swarm.errors import SwarmError, UnavailableError, error_of
+from swarm.contract import DENIAL_KEY, FROM_MANAGER_KEY, OPTIONAL_KEY, REQUEST_ID_KEY
+from swarm.errors import Denial, SwarmError, UnavailableError, error_of
 from swarm.net import grpc_options
 from swarm.net.dialer import TlsDialer
 from swarm.net.grpc_errors import explain
@@ -189,10 +189,13 @@ class Forwarder:
                 raise LeaderLostError(
                     f"the leader at {leader.addr} is not responding: {reason}", started=copy.started
                 ) from error
-            if error.details() == MAY_NOT_FORWARD:  # Another manager would serve this caller.
+            trailing = tuple(error.trailing_metadata() or ())
+            is_demoted = (DENIAL_KEY, Denial.MAY_NOT_FORWARD) in trailing
+            # Compatibility with 0.13: its managers send and expect only these words.
+            is_demoted |= error.details() == MAY_NOT_FORWARD
+            if is_demoted:  # Another manager would serve this caller.
                 raise UnavailableError(MAY_NOT_FORWARD) from error
             # Pass the leader's status on to the caller.
-            trailing = tuple(error.trailing_metadata() or ())
             await context.abort(
                 error.code(), explain(error, f"the leader at {leader.addr}"), trailing
             )

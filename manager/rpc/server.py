@@ -28,7 +28,7 @@ from manager.dispatcher.admission import TermEndedError
 from manager.rpc.access import Access, Authorize, Caller, access_of
 from manager.rpc.forwarding import LEADER_CHANGED, Context, Forwarder
 from manager.rpc.quota import UPLOAD_FACTOR, UPLOADS, Quota
-from swarm.contract import FROM_MANAGER_KEY, RETRY_AFTER_KEY
+from swarm.contract import DENIAL_KEY, FROM_MANAGER_KEY, RETRY_AFTER_KEY
 from swarm.errors import (
     BusyError,
     InvalidArgumentError,
@@ -230,6 +230,8 @@ class RpcServer:
             metadata = [(FROM_MANAGER_KEY, str(isinstance(error, LEADER_CHANGED)).lower())]
             if isinstance(error, BusyError | TermEndedError) and error.retry_after is not None:
                 metadata.append((RETRY_AFTER_KEY, f"{error.retry_after:.1f}"))
+            if error.denial is not None:
+                metadata.append((DENIAL_KEY, error.denial.value))
             await context.abort(grpc.StatusCode[error.status], text, tuple(metadata))
         log.error("rpc.internal_error", rpc=method.full_name, exc_info=error)
         if isinstance(error, InvariantError):

@@ -37,6 +37,7 @@ from swarm.api.overswarm.v1 import (
     scheduler_pb2_grpc,
     slots_pb2,
 )
+from swarm.contract import DENIAL_KEY
 from swarm.identity.authority import new_key_and_csr, new_root
 from swarm.identity.certs import ROOT_NAME, Credentials, Role
 from swarm.identity.keystore import KeyStore
@@ -282,6 +283,15 @@ async def test_a_removed_node_is_disconnected_at_once(swarm: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refusal:
         await engine.register(session.id)
     assert refusal.value.code() is grpc.StatusCode.PERMISSION_DENIED
+    assert (DENIAL_KEY, "removed-node") in tuple(refusal.value.trailing_metadata())
+
+
+async def test_a_node_that_is_not_in_the_store_is_told_so(swarm: Any) -> None:
+    engine = await swarm.worker()
+    await swarm.manager.store.transact(lambda tx: tx.delete(tx.nodes.require(engine.node_id)))
+    with pytest.raises(grpc.aio.AioRpcError) as refusal:
+        await engine.register()
+    assert (DENIAL_KEY, "unknown-node") in tuple(refusal.value.trailing_metadata())
 
 
 async def test_a_removed_node_can_join_again_as_another_node(swarm: Any) -> None:

@@ -245,13 +245,20 @@ async def test_a_stopping_server_gives_calls_a_grace_period(
         assert (await call)[0] == status
 
 
-async def test_a_manager_that_the_leader_has_demoted_is_unavailable(directory):
+@pytest.mark.parametrize(
+    "error",
+    [
+        PermissionDeniedError("no", denial=errors.Denial.MAY_NOT_FORWARD),
+        PermissionDeniedError(MAY_NOT_FORWARD),  # Compatibility with 0.13: it sends only words.
+    ],
+)
+async def test_a_manager_that_the_leader_has_demoted_is_unavailable(directory, error):
     leader = SimpleNamespace(addr=f"unix:{directory}/s")
     tracker = SimpleNamespace(current=leader, on_change=lambda _: None)
     context = SimpleNamespace(time_remaining=lambda: None)
     caller = authorize(None, "", ())
     async with (
-        serving(directory, Handler(PermissionDeniedError(MAY_NOT_FORWARD)), pytest.fail),
+        serving(directory, Handler(error), pytest.fail),
         grpc.aio.insecure_channel(leader.addr) as channel,
     ):
         forwarder = Forwarder(tracker, SimpleNamespace(channel=lambda *_, **__: channel), float)

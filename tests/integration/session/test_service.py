@@ -32,7 +32,7 @@ from swarm.api.docker.swarmkit import (
     types_pb2,
 )
 from swarm.api.overswarm.v1 import networks_pb2, networks_pb2_grpc
-from swarm.contract import CLONE_REFUSAL, RETRY_AFTER_KEY
+from swarm.contract import DENIAL_KEY, RETRY_AFTER_KEY
 from swarm.errors import NotFoundError, UnavailableError
 from swarm.model import NodeDescription, NodeRole, NodeTLSInfo, Peer, TaskState, TaskStatus
 
@@ -57,7 +57,7 @@ class Manager(networks_pb2_grpc.AttachableNetworksServicer):
         self.sessions.append(request)
         await self.on_session(context)
         if self.refusal:
-            await context.abort(grpc.StatusCode.ALREADY_EXISTS, self.refusal)
+            await context.abort(grpc.StatusCode.ALREADY_EXISTS, self.refusal, self.trailers)
         message = dispatcher_pb2.SessionMessage(session_id=f"s{len(self.sessions)}")
         message.node.id = "n1"
         message.managers.add(peer=types_pb2.Peer(node_id="m", addr="m:1"), weight=10)
@@ -373,6 +373,14 @@ async def test_only_a_host_that_is_refused_as_a_clone_gives_up_its_tasks(world: 
     world.manager.end.set()
     await until(lambda: "in use" in world.session.last_error)
     assert world.session.task("t1") is not None
-    world.manager.refusal = f"{CLONE_REFUSAL}n1"
-    await until(lambda: "clone" in world.session.last_error)
+    world.manager.refusal, world.manager.trailers = "a copy", ((DENIAL_KEY, "clone"),)
+    await until(lambda: "a copy" in world.session.last_error)
     assert world.session.task("t1") is None
+
+
+async def test_the_session_passes_on_why_it_was_refused(world: SessionRig) -> None:
+    await world.session.active()
+    world.manager.trailers = ((DENIAL_KEY, "unknown-node"),)
+    world.manager.end.set()
+    lost = await until(lambda: [each for each in world.events if isinstance(each, SessionLost)])
+    assert (lost[0].is_unknown, lost[0].is_removed) == (True, False)

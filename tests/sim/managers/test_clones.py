@@ -14,7 +14,7 @@ from manager.clock import Clock
 from manager.dispatcher.clones import MAX_DUPLICATES
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.store import Store
-from swarm.errors import BusyError, SwarmError
+from swarm.errors import BusyError, Denial, SwarmError
 from swarm.model import Cluster, Node, NodeDescription, NodeState
 from swarm.util.durations import SECOND
 from swarmctl.diagnose.health.cluster import judge_cluster
@@ -49,7 +49,7 @@ class Host:
                         await asyncio.sleep(period / SECOND)
                     await asyncio.Event().wait()
                 except SwarmError as error:
-                    self.error = str(error)
+                    self.error, self.denial = str(error), error.denial
                     pause = error.retry_after if isinstance(error, BusyError) else pause
             await asyncio.sleep(pause)
 
@@ -118,6 +118,7 @@ def test_a_clone_is_refused_and_reported_until_it_is_gone(leader):
     clone = leader.host(SECOND_ADDRESS, seconds=120)
     assert (original.sessions, clone.sessions) == (1, 0)
     assert f"this host is a clone of node n, which runs at {FIRST}" in clone.error
+    assert clone.denial is Denial.CLONE
     assert leader.node.status.state is NodeState.READY
     checks = judge_cluster(ClusterFacts(nodes={"w1": leader.node}, now=0))
     assert f"w1: a clone with the same node id is refused at {SECOND_ADDRESS}" in str(list(checks))

@@ -181,7 +181,7 @@ def test_gossip_is_passed_on():
 
 def test_a_node_that_is_newer_than_the_backup_is_told_to_join_again():
     node = Node(waited=0)
-    node.lose(f"manager {ADDRESS}: node {INFO.node_id} not found")
+    node.lose(is_unknown=True)
     node.lose()  # the next attempt goes to a lost manager
     assert f"Manager {ADDRESS} does not know this node" in node.watcher.advice
     assert "'swarm leave --force'" in node.watcher.advice

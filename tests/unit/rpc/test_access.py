@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from manager.rpc.access import MAX_FORWARDED_VALUE, Access, Caller, access_of, check_access
 from swarm.api.docker.swarmkit import dispatcher_pb2
 from swarm.api.overswarm.v1 import options_pb2
-from swarm.errors import InvariantError, PermissionDeniedError
+from swarm.errors import Denial, InvariantError, PermissionDeniedError
 from swarm.identity.certs import Identity, PeerIdentity, Role
 
 ORG = "ours"
@@ -151,8 +151,9 @@ class TestForwarding:
 
     def test_a_removed_original_caller_is_refused(self) -> None:
         metadata = tuple((k, "gone" if k.endswith("_cn") else v) for k, v in self.WORKER)
-        with pytest.raises(PermissionDeniedError, match="removed"):
+        with pytest.raises(PermissionDeniedError, match="removed") as caught:
             decide(WORKERS, peer(Role.MANAGER), metadata)
+        assert caught.value.denial is Denial.REMOVED_NODE
 
     @given(
         st.lists(

@@ -36,6 +36,7 @@ from agent.session.events import (
     TaskAssigned,
     TaskRemoved,
 )
+from swarm.errors import Denial
 from swarm.model import (
     Certificate,
     EncryptionKey,
@@ -307,7 +308,7 @@ def test_a_suggested_node_is_tried_next_and_soon() -> None:
 def test_a_removed_node_seeks_no_other_manager() -> None:
     core = make()
     core.start(0.0)
-    core.on_lost(core.epoch, "manager m1: node n1 was removed from this cluster", 0.0)
+    core.on_lost(core.epoch, "refused", 0.0, denial=Denial.REMOVED_NODE)
     assert core.take_outputs()[-1].is_removed
     core.set_candidates((M2,))
     for _ in range(12):

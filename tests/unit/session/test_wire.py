@@ -9,7 +9,28 @@ from hypothesis import strategies as st
 from agent.session import wire
 from agent.session.events import File
 from swarm.api.docker.swarmkit import dispatcher_pb2, types_pb2
-from swarm.errors import WireError
+from swarm.contract import CLONE_REFUSAL, DENIAL_KEY
+from swarm.errors import Denial, WireError
+
+
+@pytest.mark.parametrize(
+    ("trailer", "text", "denial"),
+    [
+        ("removed-node", "in any words", Denial.REMOVED_NODE),
+        ("from-the-future", "node n1 not found", None),
+        (None, "Permission denied: node n1 was removed from swarm", Denial.REMOVED_NODE),
+        (None, "Permission denied: node m1 was removed from swarm", None),
+        # Compatibility with 0.13: its managers send only words.
+        (None, "node n1 was removed from this cluster", Denial.REMOVED_NODE),
+        (None, "node n1 not found", Denial.UNKNOWN_NODE),
+        (None, f"{CLONE_REFUSAL}n1, which runs at 192.0.2.1", Denial.CLONE),
+    ],
+)
+def test_why_a_manager_refuses_a_node(
+    trailer: str | None, text: str, denial: Denial | None
+) -> None:
+    metadata = [(DENIAL_KEY, trailer)] if trailer else []
+    assert wire.denial_untrusted(metadata, text, "n1") is denial
 
 
 def test_session_message_of_a_docker_engine() -> None:
