@@ -1,7 +1,7 @@
 """Tolerates stored labels that would be refused today.
 
-Stored data: each release has validated fewer labels than the next.
-They never block an update that leaves them unchanged. ``swarm doctor`` reports them.
+Stored data: a label may have been stored before managers validated it. It never blocks an update
+that leaves it unchanged, and ``swarm doctor`` reports it.
 """
 
 from __future__ import annotations

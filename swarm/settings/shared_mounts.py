@@ -15,7 +15,10 @@ A task's container gets a copy, and a standalone container can have it too.
 """
 
 GUARDED_LABEL: Final = "overswarm.guarded"
-"""Label of a task's container whose service got its data when second writers were refused."""
+"""Label of a task's container whose service got its data when second writers were refused.
+
+Stored data: before 0.14, services could begin to share data without naming it, and they still may.
+"""
 
 
 def normal_path(path: str) -> str:

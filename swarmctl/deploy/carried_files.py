@@ -114,9 +114,8 @@ def _remove_relative_mounts(spec: ServiceSpec) -> None:
 
 def _check_nodes(stack: Stack, cluster: ClusterState, service: StackService) -> None:
     allowed = cluster.allowed_nodes(service.spec)
-    if older := {key for key in allowed if lacks(cluster.nodes[key], Feature.FILE_ARCHIVES)}:
+    if dockers := {key for key in allowed if lacks(cluster.nodes[key], Feature.FILE_ARCHIVES)}:
         stack.report.refuse(
-            f"service {service.key}: {cluster.hostnames(older)} (Docker or an older release) cannot"
-            " mount the files that travel with it: upgrade, exclude it with a constraint, or use"
-            " configs"
+            f"service {service.key}: {cluster.hostnames(dockers)} (Docker) cannot mount the files"
+            " that travel with it: migrate it, exclude it with a constraint, or use configs"
         )

@@ -57,7 +57,7 @@ def set_fallback(spec: ServiceSpec) -> None:
 
 
 def describe_health(service: StackService, cluster: ClusterState, *, image_has_check: bool) -> None:
-    """Note in the plan what a health check does here, and what older nodes do differently."""
+    """Note in the plan what a health check does here, and what Docker's nodes do differently."""
     spec = service.spec
     test = spec.task.container.healthcheck.test
     has_check = test[0] != "NONE" if test else image_has_check
@@ -67,25 +67,25 @@ def describe_health(service: StackService, cluster: ClusterState, *, image_has_c
         service.notes.append(f"gets traffic once its health check passes, and is replaced {when}")
         if has_fallback(labels_of(spec)):
             service.notes.append(_describe_fallback(cluster))
-    older = {
+    dockers = {
         node.id
         for node in cluster.nodes.values()
         if lacks(node, Feature.COMPOSE) and may_run_on(spec, node)
     }
     if service.data_nodes:
-        older &= service.data_nodes
+        dockers &= service.data_nodes
     differences = [f"lacks the name {name}" for name in container_names(labels_of(spec), 1)]
     if has_check:
         differences.append("has Swarm's health checks")
-    if older and differences:
-        where = f"on {cluster.hostnames(older)} (Docker or an older release)"
+    if dockers and differences:
+        where = f"on {cluster.hostnames(dockers)} (Docker)"
         service.notes.append(f"{' and '.join(differences)} {where}")
 
 
 def _describe_fallback(cluster: ClusterState) -> str:
     note = "while no task is healthy, other containers reach the starting ones"
-    if older := {node.id for node in cluster.nodes.values() if lacks(node, Feature.FALLBACK)}:
-        note += f", but not on or from {cluster.hostnames(older)} (Docker or an older release)"
+    if dockers := {node.id for node in cluster.nodes.values() if lacks(node, Feature.FALLBACK)}:
+        note += f", but not on or from {cluster.hostnames(dockers)} (Docker)"
     return note
 
 

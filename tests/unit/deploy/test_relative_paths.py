@@ -219,7 +219,7 @@ def test_a_node_that_cannot_unpack_files_is_named(laptop, cluster):
     nodes = {"m1": dataclasses.replace(cluster.nodes["m1"], description=description)}
     checkout(laptop, CONF, files={"conf": "a"})
     stack = from_laptop(laptop, dataclasses.replace(cluster, nodes=nodes))
-    assert "m1 (Docker or an older release) cannot mount" in errors(stack)
+    assert "m1 (Docker) cannot mount" in errors(stack)
     assert "is private" not in errors(stack)
     (laptop / "conf").chmod(0o600)
     stack = from_laptop(laptop, dataclasses.replace(cluster, nodes=nodes))
@@ -331,7 +331,7 @@ def test_a_mount_of_the_whole_host_does_not_keep_files_from_travelling(laptop, s
     assert carried(from_laptop(laptop, cluster, server)) == {"./conf": [Entry("", Kind.FILE)]}
 
 
-@pytest.mark.parametrize("is_labelled", [True, False], ids=["now", "by 0.12"])
+@pytest.mark.parametrize("is_labelled", [True, False], ids=["now", "stored before 0.13"])
 def test_a_laptop_takes_over_from_the_manager(laptop, server, cluster, deployed, is_labelled):
     checkout(server, DATA, CONF, files={"data/db": "rows", "conf/a": "a"})
     running = deployed(on_manager(server, cluster))

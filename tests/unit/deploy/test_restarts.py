@@ -1,4 +1,4 @@
-"""Services without ``restart``, health checks, and projects that release 0.5 has deployed."""
+"""Services without ``restart``, and health checks."""
 
 from dataclasses import replace
 

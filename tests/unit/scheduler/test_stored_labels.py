@@ -1,4 +1,4 @@
-"""Labels that an earlier release stored unchecked."""
+"""Stored data: labels that were stored unchecked."""
 
 from dataclasses import replace
 
