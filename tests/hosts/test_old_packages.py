@@ -64,8 +64,8 @@ def test_0_12_is_upgraded_by_way_of_0_13(host, package_of):
     assert {"ActiveState=failed", "NRestarts=0"} < set(unit.splitlines())
     assert "Install 0.13.0 first" in unit
     assert_serving(host)
-    host.run(f"docker run --rm {IMAGE} true")
-    assert host.attempt(f"docker run --rm --network blue {IMAGE} true").returncode == 125
+    host.run(f"docker run --rm {IMAGE} sh -c :")
+    assert host.attempt(f"docker run --rm --network blue {IMAGE} sh -c :").returncode == 125
 
     for name in ("old", "last", "new"):
         host.run(f"{INSTALL} {name}.deb; swarm node wait")
