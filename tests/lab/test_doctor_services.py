@@ -628,4 +628,5 @@ def test_a_single_node_and_the_previous_release(tmp_path):
         eventually(lambda: cluster.swarm(*listing).strip(), "2/2")
         report = eventually(lambda: Report(lab, "m1"), lambda it: it.works)
         assert (report.passed, report.problems) == (set(TOPICS), [])
-        assert "w1" in report.lines("ok", names=["hosts"])[0]
+        assert "agents differ" in report.lines("warning", names=["versions"])[0]
+        assert report.lines("unknown", names=["hosts", "tasks", "backends", "traffic"]) == []
