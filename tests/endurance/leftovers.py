@@ -43,7 +43,6 @@ _KEPT = re.compile(
     | ^run/(keeper\.json|stopped-tasks)$  # rewritten as tasks come and go
     | ^run/api-1\.sock$  # exists while the API process runs
     | ^run/(exec-streams/|engineapi\.\d+\.pid$)  # a killed API process leaves them until the next boot
-    | ^run/keeper\.sock$  # created when the keeper first stands in
     | ^state/network-keys\.json$ | ^run/manager/raft\.sock$  # of a former manager; the next one replaces them
     | ^the\ link\ 'veth[0-9a-f]{7}'  # Docker's own, which it forgets when it is killed
     """,  # noqa: E501
