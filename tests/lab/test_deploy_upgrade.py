@@ -84,7 +84,7 @@ def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
             if commit == V0_5:
                 assert "restart service shop_tool changes configs" in plan
                 assert "the config script is executable, like its file" in plan
-            assert plan.count("restart service") == restarts
+            assert plan.count("restart service") == restarts, plan
             assert {name: tasks(name) for name in before} == before
             assert deploy().count("keep ") == 5
 
@@ -105,6 +105,7 @@ services:
     command: sh -c 'echo $RELEASE >/etc/release; ${{START:-exec httpd -f -h /etc}}'
     healthcheck: {{test: [CMD, wget, -qO-, "http://127.0.0.1/release"], interval: 1s}}
     deploy:
+      labels: {{overswarm.discovery.fallback: "true"}}  # or the upgrade adds it, in a new release
       update_config: {{monitor: 1s}}
       placement: {{constraints: [node.hostname == m1]}}
 """
