@@ -18,7 +18,7 @@ Start reading at ``model``, which defines the cluster's objects (nodes, networks
 - ``linux``: network namespaces, nftables and system calls.
 - ``process``: logging, readiness notifications and memory tuning.
 - ``util``: general-purpose helpers.
-- ``compat_messages``: the facts that Docker and earlier releases record only as text.
+- ``status_messages``: the facts that statuses record only as text.
 
 ``manager``, ``agent`` and ``swarmctl`` import this package, which imports none of them.
 """

@@ -180,7 +180,7 @@ RESTART_NOTICE: Final = (
 )
 """The problem that a daemon reports before a planned stop.
 
-Compatibility with 0.6 and earlier: their managers recognize the text, so it must not change.
+Stored data: before 0.7, only this text marked a stopped daemon, so it must not change.
 """
 
 REFUSED_PREFIX: Final = "refused: "

@@ -13,9 +13,9 @@ from agent.session.service import Session
 from agent.tasks.backend import Backend
 from agent.tasks.container import Observed, TaskContainer
 from agent.tasks.status import MESSAGES, container_status
-from swarm.compat_messages import reason_of, split_warnings
 from swarm.contract import ENGINE_WARNING
 from swarm.model import PortStatus, PublishMode, Task, TaskReason, TaskState, TaskStatus
+from swarm.status_messages import reason_of, split_warnings
 from swarm.util.backoff import Backoff
 
 HEALTH_REPORT_SECONDS: Final = (2.0, 120.0)

@@ -12,8 +12,8 @@ from typing import Final
 
 from manager.cluster.edits import is_edited_since
 from manager.store import Transaction, View
-from swarm.compat_messages import is_rebalance
 from swarm.model import RollbackTarget, Service, UpdateState
+from swarm.status_messages import is_rebalance
 
 # Stored data: before 0.14, an update that changed nothing stored REPEATED.
 _SUPERSEDED: Final = frozenset({RollbackTarget.SUPERSEDED, RollbackTarget.REPEATED})

@@ -27,7 +27,6 @@ from manager.cluster.stored_labels import check_changes
 from manager.cluster.tasks import is_active, is_current
 from manager.cluster.writers import with_claims
 from manager.store import Transaction, View
-from swarm.compat_messages import is_rebalance
 from swarm.contract import SCHEDULER_LABEL
 from swarm.errors import (
     ConflictError,
@@ -51,6 +50,7 @@ from swarm.settings import devices, interfaces
 from swarm.settings.kept_restrictions import Occasion, explain, keep_restrictions
 from swarm.settings.pins import with_moved_pin
 from swarm.settings.policy import STACK_LABEL
+from swarm.status_messages import is_rebalance
 
 ACTIVE: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 """States of an update in which tasks are being replaced."""

@@ -22,7 +22,6 @@ from manager.cluster.nodes import has_overlay_driver
 from manager.cluster.policy import check_node_policy, escapes_limits
 from manager.cluster.service_addressing import has_addressing
 from manager.store import Transaction, View
-from swarm.compat_messages import reason_of
 from swarm.contract import PULL_ONLY_LABEL
 from swarm.errors import (
     InvalidArgumentError,
@@ -50,6 +49,7 @@ from swarm.presence import is_down_with_keeper, meaning_of
 from swarm.scheduler.constraints import satisfies
 from swarm.settings import interfaces
 from swarm.specs import container_of
+from swarm.status_messages import reason_of
 from swarm.util.caching import bytes_cache
 
 _OWN_ENDS: Final = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})

@@ -17,9 +17,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from swarm.compat_messages import clone_addresses
 from swarm.contract import CLONE_PREFIX, CLONE_REFUSAL
 from swarm.errors import BusyError, ConflictError, Denial
+from swarm.status_messages import clone_addresses
 from swarm.util.durations import SECOND
 
 PROOF_HEARTBEATS: Final = 2

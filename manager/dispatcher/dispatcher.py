@@ -51,7 +51,6 @@ from manager.dispatcher.sessions import Sessions, heartbeat_period
 from manager.dispatcher.stop_leases import StopLeases
 from manager.dispatcher.task_status import after_report, as_stored
 from manager.store import Change, Store, Transaction
-from swarm.compat_messages import is_refusal
 from swarm.contract import REFUSED_PREFIX
 from swarm.errors import (
     Denial,
@@ -93,6 +92,7 @@ from swarm.presence import (
 )
 from swarm.release import require_compatible
 from swarm.reports.stalls import Part
+from swarm.status_messages import is_refusal
 from swarm.timing import MISSED_HEARTBEATS
 from swarm.util.durations import SECOND
 

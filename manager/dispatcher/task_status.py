@@ -11,12 +11,12 @@ from dataclasses import replace
 from manager.cluster.services import is_monitored
 from manager.cluster.tasks import has_unreported_exit, healthy_since, is_active
 from manager.store import View
-from swarm.compat_messages import reason_of
 from swarm.exit_code import exit_code_matters
 from swarm.keeper_protocol import EXITED, FINISHED
 from swarm.model import Task, TaskReason, TaskState, TaskStatus
 from swarm.presence import meaning_of
 from swarm.specs import restart_policy_of
+from swarm.status_messages import reason_of
 
 
 def after_report(task: Task, status: TaskStatus) -> TaskStatus | None:

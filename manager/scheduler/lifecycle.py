@@ -21,9 +21,9 @@ from manager.cluster.tasks import is_active
 from manager.scheduler.restarts import has_run_to_end
 from manager.scheduler.slots import Slot, group_by_slot
 from manager.store import Transaction, View, name_of
-from swarm.compat_messages import is_rebalance
 from swarm.errors import PreconditionError
 from swarm.model import Service, UpdateState, UpdateStatus
+from swarm.status_messages import is_rebalance
 
 
 def stop_service(tx: Transaction, service: Service) -> None:

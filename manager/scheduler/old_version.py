@@ -21,9 +21,9 @@ from manager.scheduler.plan import Survey
 from manager.scheduler.slots import Slot
 from manager.scheduler.updates import Update
 from manager.store import View, name_of
-from swarm.compat_messages import describe_old_version
 from swarm.model import NodeAvailability, Service, Task, TaskState
 from swarm.reports.rollout import OldVersion
+from swarm.status_messages import describe_old_version
 from swarm.util.durations import SECOND
 
 PROGRESS_TIMEOUT: Final = 45 * SECOND

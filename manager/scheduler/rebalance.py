@@ -15,11 +15,11 @@ from manager.cluster.tasks import is_active, status_time
 from manager.scheduler.nodes import NodeChooser
 from manager.scheduler.slots import Slot, group_by_slot
 from manager.store import Transaction, View
-from swarm.compat_messages import is_rebalance
 from swarm.contract import STICKY_LABEL
 from swarm.errors import PreconditionError
 from swarm.model import Service, SlotState, Task, TaskState, UpdateState, UpdateStatus
 from swarm.settings.local_data import is_labelled_sticky, unprotected_data
+from swarm.status_messages import is_rebalance
 
 MAX_MOVES: Final = 500
 """Maximum number of slots that one rebalance moves."""

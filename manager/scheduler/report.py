@@ -29,7 +29,6 @@ from manager.scheduler.slot_report import SCHEDULER_WAIT, SlotReporter, State
 from manager.scheduler.slots import Slot, group_by_slot, is_global
 from manager.scheduler.updates import Update
 from manager.store import View
-from swarm.compat_messages import split_warnings
 from swarm.docker.jobs import job_size
 from swarm.model import JobStatus, Service, Task, TaskState, UpdateState
 from swarm.reports.job_health import is_scheduled
@@ -46,6 +45,7 @@ from swarm.reports.rollout import (
     most_important,
 )
 from swarm.specs import update_config_of
+from swarm.status_messages import split_warnings
 
 _EXTERNAL_WAIT: Final = RolloutWait(
     WaitCause.EXTERNAL_SCHEDULER, "waiting for an external scheduler"

@@ -32,11 +32,11 @@ from manager.scheduler.plan import ServicePlan
 from manager.scheduler.restarts import has_finished
 from manager.scheduler.slots import Slot
 from manager.store import View
-from swarm.compat_messages import describe_old_version, kept_clause, reason_of, split_obstacle
 from swarm.model import Service, SlotState, Task, TaskReason, TaskState, UpdateState, UpdateStatus
 from swarm.reports.rollout import OldVersion, RolloutWait
 from swarm.settings import addressing
 from swarm.specs import container_of, restart_policy_of, update_config_of
+from swarm.status_messages import describe_old_version, kept_clause, reason_of, split_obstacle
 
 
 class Update:
@@ -388,8 +388,8 @@ def _was_never_healthy(task: Task) -> bool:
         return False
     if status.reason or reason_of(status) is not TaskReason.RUN_FAILED:
         return True
-    # Docker nodes do not say when a task becomes healthy. One without a health check is healthy as
-    # soon as it has started.
+    # Stored data: before 0.10, nodes did not say when a task became healthy. One without a health
+    # check is healthy as soon as it has started.
     return container_of(task.spec).healthcheck.test[:1] not in ([], ["NONE"])
 
 

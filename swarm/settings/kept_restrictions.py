@@ -13,7 +13,6 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import Final
 
-from swarm.compat_messages import KEEPS_RESTRICTIONS
 from swarm.model import PortConfig, ServiceSpec
 from swarm.settings import addressing, allowlists, policy
 from swarm.settings.addressing import PUBLISH
@@ -22,6 +21,7 @@ from swarm.settings.policy import ALLOW, OUTBOUND, STACK_LABEL
 from swarm.settings.port_moves import KEPT, Port, PortLabels
 from swarm.settings.port_restrictions import key_for, restricted_labels, widened_ports
 from swarm.settings.rule_widths import allows_more
+from swarm.status_messages import KEEPS_RESTRICTIONS
 
 FROM_FILE: Final = "overswarm.from-file"
 

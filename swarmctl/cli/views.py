@@ -10,9 +10,9 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from swarm.compat_messages import is_refusal, names_old_version, reports_clone
 from swarm.contract import AGENT_VERSION_LABEL
 from swarm.errors import NotFoundError
+from swarm.status_messages import is_refusal, names_old_version, reports_clone
 from swarm.util.port_ranges import MAX_LISTED_PORTS, show_ranges
 from swarmctl.cli.api import NODE_INFO, SWARM_INFO, Api, path
 from swarmctl.cli.printing.output import (

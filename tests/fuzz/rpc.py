@@ -148,7 +148,6 @@ class Manager:
         services = manager_services(
             client,
             replication=log,
-            raft=None,
             dispatcher=dispatcher,
             diagnostics=diagnostics,
             clock=clock,

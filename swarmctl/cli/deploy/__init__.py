@@ -30,5 +30,5 @@ a report (``docs/reference/faults.md``):
 5. ``Watch.observe`` in ``watch`` decides whether the deployment continues, has succeeded or has
    failed. ``order`` says when each service is submitted, and when its crashes are excused.
 
-Status messages are meant for people: only :mod:`swarm.compat_messages` reads facts from them.
+Status messages are meant for people: only :mod:`swarm.status_messages` reads facts from them.
 """

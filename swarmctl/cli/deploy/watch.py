@@ -8,7 +8,6 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from swarm.compat_messages import kept_clause
 from swarm.contract import SCHEDULE_LABEL
 from swarm.docker.convert import Json
 from swarm.errors import NotFoundError, PreconditionError
@@ -25,6 +24,7 @@ from swarm.reports.rollout import (
     most_important,
 )
 from swarm.specs import DEFAULT_MONITOR, RestartPolicy
+from swarm.status_messages import kept_clause
 from swarm.util.durations import SECOND
 from swarmctl.cli.api import Api, path
 from swarmctl.cli.services.rollouts import (

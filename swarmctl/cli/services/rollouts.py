@@ -9,11 +9,11 @@ from google.protobuf.json_format import ParseDict
 
 from swarm.api import codec
 from swarm.api.overswarm.v1 import rollouts_pb2
-from swarm.compat_messages import describe_old_version, split_obstacle
 from swarm.contract import ENGINE_WARNING
 from swarm.errors import PreconditionError
 from swarm.model import TaskState
 from swarm.reports.rollout import RolloutKind, RolloutPhase, RolloutReport, SlotPhase, WaitCause
+from swarm.status_messages import describe_old_version, split_obstacle
 from swarm.util.durations import SECOND
 from swarmctl.cli.api import Api, path
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from swarm.compat_messages import reason_of
 from swarm.features import FEATURES_LABEL, Feature
 from swarm.model import Node, TaskReason, TaskState, TaskStatus
 from swarm.settings.addressing import FALLBACK
 from swarm.settings.policy import STACK_LABEL
+from swarm.status_messages import reason_of
 from swarm.util.durations import SECOND
 from swarmctl.text import listed
 

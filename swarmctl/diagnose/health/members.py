@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
-from swarm.compat_messages import is_refusal, reports_clone
 from swarm.contract import AGENT_VERSION_LABEL, ENGINE_PROBLEM_LABEL
 from swarm.model import Node, NodeState, Reachability, SlotHome, Task, TaskState
 from swarm.reports.facts import NodeFacts
@@ -16,6 +15,7 @@ from swarm.reports.problems import Problem
 from swarm.reports.restore import NOT_CONNECTED, is_unseen, reconnect_command, replace_command
 from swarm.reports.stalls import Part, Stall, explain
 from swarm.settings.local_data import unprotected_data
+from swarm.status_messages import is_refusal, reports_clone
 from swarmctl.diagnose.check import START_DAEMON, Check, Remedy, failed, note, passed, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts
 from swarmctl.text import listed

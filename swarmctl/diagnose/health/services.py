@@ -7,7 +7,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Final
 
-from swarm.compat_messages import split_warnings
 from swarm.contract import (
     PAUSED_LABEL,
     SCHEDULER_LABEL,
@@ -27,6 +26,7 @@ from swarm.settings.allowlists import effective_key
 from swarm.settings.local_data import risk_of
 from swarm.settings.pins import pin_of
 from swarm.settings.policy import STACK_LABEL
+from swarm.status_messages import split_warnings
 from swarm.util.durations import SECOND
 from swarmctl.diagnose.check import Check, note, quoted_command, warning
 from swarmctl.diagnose.health.cluster_facts import ClusterFacts

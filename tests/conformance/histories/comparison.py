@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from conformance.histories.model import NO_NODE, Action, History, Observation, Program, Run, Step
-from swarm.compat_messages import describe_old_version
+from swarm.status_messages import describe_old_version
 
 ASPECTS = ("version", "replicas", "serving", "runs", "state", "command")
 """The fields of an observation that must be equal, unless ours is better or has a rule."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import grpc.aio
@@ -13,6 +14,7 @@ from grpc_health.v1 import health_pb2 as grpc_health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from manager.ca.certificates import signing_ca
+from manager.raft import RaftTransport
 from manager.rpc.access import access_of
 from swarm.api.docker.swarmkit import (
     ca_pb2,
@@ -31,7 +33,6 @@ from swarm.api.overswarm.v1 import (
     exec_pb2,
     plans_pb2,
     projects_pb2,
-    raft_pb2,
     rollouts_pb2,
     scheduler_pb2,
     scheduler_pb2_grpc,
@@ -43,6 +44,7 @@ from swarm.identity.certs import ROOT_NAME, Credentials, Role
 from swarm.identity.keystore import KeyStore
 from swarm.model import Task
 from swarm.net.dialer import TlsDialer
+from swarm.net.tls import RAFT_PROTOCOL
 
 SERVICES = [
     service
@@ -218,14 +220,18 @@ async def test_a_demoted_manager_can_neither_read_the_unlock_key_nor_write_to_th
     """
     engine = await swarm.worker()
     key = ca_pb2.DESCRIPTOR.services_by_name["CA"].methods_by_name["GetUnlockKey"]
-    messages = raft_pb2.DESCRIPTOR.services_by_name["Raft"].methods_by_name["Messages"]
     for age in (120, 0):
         stolen = certificate(
             swarm, cluster=swarm.cluster.id, node=engine.node_id, role=Role.MANAGER, age=age
         )
         channel = engine.channel(stolen)
         assert await call(channel, key) == "PERMISSION_DENIED"
-        assert (await call(channel, messages) == "PERMISSION_DENIED") is (age > 0)
+        with patch.object(RaftTransport, "receive", autospec=True, return_value=False) as receive:
+            connection = await engine.dialer(stolen).connect(swarm.target, RAFT_PROTOCOL)
+            connection.expect_nothing()
+            connection.write(bytes(4))  # An empty message, after which Raft closes the stream.
+            await connection.closed
+        assert receive.called is (age == 0)
 
 
 async def test_schedulers_never_see_passwords_of_registries(swarm: Any) -> None:

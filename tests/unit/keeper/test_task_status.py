@@ -8,9 +8,9 @@ from manager.cluster.tasks import has_run, healthy_since
 from manager.dispatcher.task_status import after_report, after_stop, as_stored
 from manager.rpc.dispatcher import _status_untrusted
 from swarm.api.docker.swarmkit import types_pb2
-from swarm.compat_messages import reason_of
 from swarm.keeper_protocol import EXITED, FINISHED
 from swarm.model import ContainerStatus, Meta, Task, TaskReason, TaskState, TaskStatus
+from swarm.status_messages import reason_of
 
 
 def status(state, err="", **fields):

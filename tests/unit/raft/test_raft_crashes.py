@@ -192,11 +192,13 @@ def test_a_write_takes_one_sync(directory, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", [pytest.param(V0_7, marks=pytest.mark.release), LAST])
-def test_an_earlier_release_and_this_one_continue_after_each_others_crash(
+def test_this_release_continues_after_the_crash_of_an_earlier_one(
     history, directory, tmp_path, commit
 ):
     release = Release.extract(commit, tmp_path / "release")
     put(directory, history[-1])
-    for python in (release.python, [sys.executable], release.python):
+    # Only the last release must also continue after this one.
+    third = release.python if commit == LAST else [sys.executable]
+    for python in (release.python, [sys.executable], third):
         append_and_die(python, directory, 2)
     assert entries_in(directory) == WRITES + 6

@@ -1,8 +1,7 @@
-"""Reads the facts that Docker and earlier releases record only as text. This module does no I/O.
+"""Reads the facts that statuses record only as text. This module does no I/O.
 
-Compatibility with Docker, and with 0.5 and earlier: their nodes write these texts, and their
-managers read them from the store. Current releases therefore write the same texts. No other module
-may look into the message or error of a task or update.
+Docker writes some of these texts, and the store keeps all of them, so they must not change. No
+other module may look into the message or error of a task or update.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _OLD_VERSION: Final = "an old version still runs in "
 def is_rebalance(status: UpdateStatus) -> bool:
     """Return whether an update only moves tasks.
 
-    Compatibility with 0.9 and earlier: only the first word of their message says so.
+    Stored data: before 0.10, only the first word of the message said so.
     """
     return status.rebalance or status.message.startswith("rebalance")
 
@@ -80,8 +79,8 @@ def split_warnings(message: str) -> tuple[str, list[str]]:
 def reason_of(status: TaskStatus) -> TaskReason:
     """Return why a task has ended, from its texts if the status has no typed reason.
 
-    Compatibility with Docker, and with 0.9 and earlier: their nodes report no reason, and their
-    managers drop it.
+    Docker's nodes report no reason, and its managers drop it.
+    Stored data: before 0.10, so did ours.
     """
     from swarm.keeper_protocol import EXITED, FINISHED
     from swarm.model import TaskReason, TaskState
