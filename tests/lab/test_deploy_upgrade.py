@@ -45,7 +45,7 @@ configs: {{script: {{file: script}}}}
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("commit", "restarts"), [(V0_5, 2), (V0_6, 1), (LAST, 0)])
+@pytest.mark.parametrize(("commit", "restarts"), [(V0_5, 4), (V0_6, 1), (LAST, 0)])
 def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
     release = Release.extract(commit, tmp_path / commit)
     (tmp_path / "compose.yaml").write_text(SHOP)
@@ -85,11 +85,13 @@ def test_no_data_moves_and_restarts_are_explained(tmp_path, commit, restarts):
                 assert "restart service shop_tool changes configs" in plan
                 assert "the config script is executable, like its file" in plan
             assert plan.count("restart service") == restarts, plan
-            assert {name: tasks(name) for name in before} == before
+            kept = {name for name in before if tasks(name) == before[name]}
+            # 0.5 has stored another restart policy for services whose file has none.
+            assert kept == (set() if commit == V0_5 else set(before))
             assert deploy().count("keep ") == 5
 
             assert "on w1 (Docker" not in deploy("RELEASE=2")
-            eventually(starts, "start\nstart\n")
+            eventually(starts, "start\n" * (3 if commit == V0_5 else 2))
         finally:
             destroy_engines(engines.values())
 
