@@ -272,9 +272,9 @@ def test_a_cluster_with_an_engine_leaves_dockers_format_and_goes_back(lab, tmp_p
     require_engine()
     prepare_kernel()
     lab.build(PAIR)
+    site = EncryptedLab(lab)
     for host in PAIR:
         set_format(host, in_udp=False)
-    site = EncryptedLab(lab)
     with engines_in(lab, ("d1",), tmp_path) as engines, site.capture("m1"):
         join_engine(site, engines["d1"])
         for host in PAIR:
