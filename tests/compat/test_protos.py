@@ -18,11 +18,15 @@ RULES = {
     "breaking": {
         "use": ["FILE", "FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED"],
         "except": ["FIELD_NO_DELETE"],
-        # Compatibility with 0.13: it declares two services that none of its nodes calls.
+        # Compatibility with 0.13: it declares two services and two maps that are no longer used.
         "ignore_only": {
             "FILE_NO_DELETE": ["swarm/api/overswarm/v1/presence.proto"],
             "SERVICE_NO_DELETE": ["swarm/api/overswarm/v1/raft.proto"],
-            "MESSAGE_NO_DELETE": ["swarm/api/overswarm/v1/raft.proto"],
+            "MESSAGE_NO_DELETE": [
+                "swarm/api/overswarm/v1/raft.proto",
+                "swarm/api/overswarm/v1/diagnostics.proto",
+                "swarm/api/docker/swarmkit/types.proto",
+            ],
         },
     },
 }
