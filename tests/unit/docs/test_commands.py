@@ -16,7 +16,7 @@ from swarmctl.cli.services.spec import new_spec
 from swarmctl.cli.tree import swarm
 
 PAGES = [page for page in manual.PAGES if page.name != "CHANGELOG.md"]
-ABOUT_EARLIER_RELEASES = {"compatibility.md", "older-releases.md", "upgrade.md"}
+ABOUT_EARLIER_RELEASES = {"compatibility.md", "upgrade.md"}
 ABOUT_DOCKERS_CLIENTS = (
     "docs/docker-swarm",
     "docs/operations/access.md",

@@ -10,14 +10,6 @@ from deploy.docs.build import CONTRIBUTORS, OPERATORS, navigation
 
 ROOT = Path(__file__).parents[3]
 SOURCE_SUFFIXES = {"", ".c", ".go", ".h", ".js", ".proto", ".py", ".sh", ".toml", ".txt", ".yml"}
-PRINTED_BY_RELEASES = {
-    "docs/operations/managers.md": "docs/operations/managers.md",
-    "docs/reference/compatibility.md": "docs/reference/compatibility.md",
-    "docs/managers.md": "docs/operations/managers.md",
-    "docs/compatibility.md": "docs/reference/compatibility.md",
-    "docs/operations/tls-port.md": "docs/docker-swarm/tls-port.md",
-}
-"""Each path in a message of a released program, and the page that it must lead to."""
 
 
 @cache
@@ -62,18 +54,9 @@ def test_pages_that_the_source_names():
     assert [f"{file}: {link}" for link, file in links if not exists(link, ROOT / "README.md")] == []
 
 
-@pytest.mark.parametrize(("printed", "page"), PRINTED_BY_RELEASES.items())
-def test_paths_that_releases_print_lead_to_their_pages(printed, page):
-    assert (ROOT / page).exists()
-    if printed != page:
-        (link,) = re.findall(r"]\(([^)]+)\)", prose(ROOT / printed))
-        assert ((ROOT / printed).parent / link).resolve() == (ROOT / page).resolve()
-
-
 @pytest.mark.parametrize("index", [OPERATORS, CONTRIBUTORS], ids=str)
 def test_each_index_lists_its_pages_once(index):
-    moved = {Path(printed) for printed, page in PRINTED_BY_RELEASES.items() if printed != page}
-    pages = {page.relative_to(ROOT) for page in ROOT.glob("docs/**/*.md")} - moved
+    pages = {page.relative_to(ROOT) for page in ROOT.glob("docs/**/*.md")}
     internal = {page for page in pages if page.parent.name in {"internals", "decisions"}}
     expected = internal if index == CONTRIBUTORS else pages - internal
     entries = [entry for section in navigation(index).values() for entry in section]

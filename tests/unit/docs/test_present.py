@@ -7,7 +7,7 @@ from support import manual
 
 from swarm.release import VERSION
 
-ABOUT_EARLIER_RELEASES = {"compatibility.md", "older-releases.md", "platforms.md", "upgrade.md"}
+ABOUT_EARLIER_RELEASES = {"platforms.md", "upgrade.md"}
 PAGES = [
     page
     for page in manual.PAGES
