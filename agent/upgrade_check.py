@@ -93,14 +93,21 @@ def cluster_refusal(release: str, run_dir: Path) -> str:
 
 def main(release: str, config_file: str) -> int:
     """Run a package's checks, and return the exit code."""
-    options = dict(DEFAULTS)
-    with contextlib.suppress(tomllib.TOMLDecodeError):  # The daemon reports that.
-        options |= tomllib.loads(_read(Path(config_file)))
-    run_dir, state_dir = Path(options["run-dir"]), Path(options["state-dir"])
-    if reason := refusal(release, run_dir, state_dir) or cluster_refusal(release, run_dir):
+    if reason := _package_refusal(release, Path(config_file)):
         print(f"error: {reason} Nothing was changed.", file=sys.stderr)  # noqa: T201
         return REFUSED
     return 0
+
+
+def _package_refusal(release: str, config_file: Path) -> str:
+    settings = _read(config_file)
+    if "\0" in settings:  # Compatibility with 0.13: it also reads UTF-16 and UTF-32.
+        return f"{release} cannot read {config_file}. Save it as UTF-8, and then install {release}."
+    options = dict(DEFAULTS)
+    with contextlib.suppress(tomllib.TOMLDecodeError):  # The daemon reports that.
+        options |= tomllib.loads(settings)
+    run_dir, state_dir = Path(options["run-dir"]), Path(options["state-dir"])
+    return refusal(release, run_dir, state_dir) or cluster_refusal(release, run_dir)
 
 
 def _previous(release: str) -> str:

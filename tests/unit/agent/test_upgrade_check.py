@@ -56,6 +56,15 @@ def test_a_host_that_has_just_booted_passes(tmp_path):
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-32"])
+def test_a_package_refuses_settings_that_its_daemon_could_not_read(encoding, tmp_path):
+    config = tmp_path / "daemon.toml"
+    config.write_text(f'run-dir = "{tmp_path}/run"\n', encoding=encoding)
+    refused = run_as_a_package_does(config)
+    assert refused.returncode == upgrade_check.REFUSED
+    assert f"cannot read {config}. Save it as UTF-8" in refused.stderr
+
+
 def test_a_package_checks_the_configured_directory(tmp_path):
     config = tmp_path / "daemon.toml"
     config.write_text(f'run-dir = "{tmp_path}/run"\n', encoding="utf-8-sig")
