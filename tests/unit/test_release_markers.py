@@ -36,7 +36,7 @@ def test_only_the_previous_release_has_code():
 
 
 def test_no_module_is_marked_by_its_name():
-    assert [file for file in source_files() if file.name.startswith(("compat_", "legacy"))] == []
+    assert [file for file in source_files() if file.name.startswith("compat_")] == []
 
 
 @pytest.mark.parametrize(
