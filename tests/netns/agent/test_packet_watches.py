@@ -170,7 +170,7 @@ async def test_a_table_needs_no_owner_and_replaces_a_leftover(box, monkeypatch):
 
 
 def test_only_our_leftovers_are_removed(box):
-    for name in ("overswarm-watch3", "overswarm-watch-tunnels", "overswarm-trace", "overswarm"):
+    for name in ("overswarm-watch3", "overswarm-watch-tunnels", "overswarm"):
         run(box, f"nft add table inet {name}")
     with in_netns(box), Nftables() as nft:
         trace_table.remove_leftovers(nft)
