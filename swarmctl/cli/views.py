@@ -165,6 +165,11 @@ def list_networks(api: Api, options: ListOptions = _DEFAULT) -> None:
 def show_networks(api: Api, names: Sequence[str], *, form: str = "", verbose: bool = False) -> None:
     query = {"scope": "swarm", "verbose": int(verbose)}
     networks = [api.get(path("networks", name, **query)) for name in names]
+    if not verbose and "Status" not in form:
+        # Scripts compare this output to detect changed networks, but the address counts change
+        # with every task in the swarm.
+        for network in networks:
+            network.pop("Status", None)
     print_objects(networks, form=form, kind="Network")
 
 

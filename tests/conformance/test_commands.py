@@ -252,6 +252,10 @@ def is_plain(value):
 @pytest.mark.parametrize("name", OBJECTS)
 def test_objects(both, name):
     theirs, ours = map(json.loads, both.outputs(f"{name} {OBJECTS[name]}"))
+    if name == "network inspect":  # The address usage needs --verbose.
+        verbose = json.loads(both.one(f"swarm {name} --verbose {OBJECTS[name]}"))
+        for network, details in zip(ours, verbose, strict=True):
+            network["Status"] = details["Status"]
     assert part(ours, theirs) == theirs
     # A field that one object has is also asked of those whose JSON omits it.
     found = [dict(paths(each)) for each in theirs]
