@@ -20,5 +20,4 @@ def test_no_decision_parses_a_status_message():
         for path in (ROOT / package).rglob("*.py"):
             if PARSING.search(path.read_text()):
                 found.append(str(path.relative_to(ROOT)))
-    assert "swarm/status_messages.py" in found
-    assert [name for name in found if "compat" not in name] == []
+    assert found == ["swarm/status_messages.py"]
