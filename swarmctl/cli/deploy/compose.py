@@ -21,6 +21,7 @@ from swarm.contract import DOCKER_SOCKET, RUN_DIR
 from swarm.docker.convert import Json
 from swarm.errors import HostError, InvalidArgumentError
 from swarm.ssh.address import is_remote
+from swarm.util.text import decode
 from swarmctl.cli.api import Api
 from swarmctl.cli.deploy import compose_forms
 from swarmctl.cli.deploy.mount_files import is_own
@@ -74,6 +75,8 @@ class Compose:
             refuse_includes(self._selection, replaced_file, config, self._config_after)
         self._complete(config, probe.result())
         directory = self._selection.directory()
+        if "\N{REPLACEMENT CHARACTER}" in json.dumps(config, ensure_ascii=False):
+            self._refuse_other_encodings()
         if replaced:
             refuse_readers(self._selection, replaced, config, self._service_env_files())
         contents = {}
@@ -202,6 +205,15 @@ class Compose:
         env_files = [env_file, *self._selection.named_env_files()]
         arguments = replace(self._selection, env_files=env_files).arguments()
         return self._config(arguments, self._stdin, is_quiet=True)
+
+    def _refuse_other_encodings(self) -> None:
+        """Refuse a file of variables that is not UTF-8, whose bytes Compose silently replaces."""
+        defaults = [".env", f"{self._selection.directory()}/.env"]
+        files = self._selection.named_env_files() or defaults
+        for paths in self._service_env_files().values():
+            files += paths
+        for path in filter(Path.is_file, map(Path, files)):
+            decode(_read_file(path)[0], str(path))
 
     def _service_env_files(self) -> dict[str, list[str]]:
         """Return the paths in each service's ``env_file``, which Compose normally leaves out."""
