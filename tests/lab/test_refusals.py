@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from support.lab.cluster import Cluster
+from support.lab.reboots import cut_power
 
 pytestmark = [pytest.mark.lab, pytest.mark.long]
 
@@ -62,8 +63,7 @@ def test_distant_release(
     nodes = cluster.swarm("m1", "node", "ls", "-q")
     with monkeypatch.context() as newer:
         newer.setenv("PYTHONPATH", str(tmp_path))
-        cluster.lab.kill("w3")
-        cluster.lab.start("w3")
+        cut_power(cluster.lab, ["w3"])  # Otherwise, the daemon would refuse to start.
     try:
         error = join(cluster, token, "192.0.2.1")
         assert "this node has Overswarm 0.99.0, which does not work with" in error
