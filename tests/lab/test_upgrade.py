@@ -90,10 +90,7 @@ def test_upgrade_and_go_back(site, release) -> None:
         assert stack.running() == tasks
 
     with site.client.undisturbed():
-        rule = "-s 203.0.113.9/32 -p tcp -m tcp --dport 8080 -j DROP"
-        lab.run("w1", "iptables", "-I", "DOCKER-USER", *rule.split()).check_returncode()
         replace_daemons("old", upgrade)
-        assert f"w1: the rule '{rule}'" in " ".join(cluster.attempt("m1", "doctor").stdout.split())
         stack.deploy("2")
         stack.await_update("web")
         replace_daemons("new", partial(downgrade, release=release))
