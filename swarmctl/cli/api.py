@@ -7,7 +7,7 @@ import io
 import json
 import os
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, Final
 from urllib.parse import quote, urlencode
 
@@ -67,9 +67,7 @@ class Api:
 
         Several paths are fetched concurrently and give a list.
         """
-        with contextlib.ExitStack() as stack:
-            requests = [stack.enter_context(self._send("GET", target)) for target in targets]
-            documents = [_json(self._read(request)) for request in requests]
+        documents = self._get_all(targets, sent=[])
         return documents if len(targets) > 1 else documents[0]
 
     def call(
@@ -103,6 +101,14 @@ class Api:
         from swarm.process.user import user_name
 
         return User(user_name(self.host)).to_metadata()
+
+    def _get_all(self, targets: Sequence[str], sent: list[Request]) -> list[Any]:
+        """Send the remaining requests, and then read all responses in their order."""
+        # ExitStack would do, but in Python 3.15 it imports inspect, which slows every command.
+        if not targets:
+            return [_json(self._read(request)) for request in sent]
+        with self._send("GET", targets[0]) as request:
+            return self._get_all(targets[1:], [*sent, request])
 
     @contextlib.contextmanager
     def _send(
