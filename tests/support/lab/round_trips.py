@@ -66,21 +66,19 @@ def _responses(stream, call):
     yield from stream
 
 
+class _Request(api.Request):
+    def __init__(self, sock, method, target, *arguments):
+        self._call = (*_chain(), f"{method} {target}")
+        super().__init__(sock, method, target, *arguments)
+
+    def response(self):
+        _await(self._call)
+        return super().response()
+
+
 def _instrument():
-    send, content, channel = api.Api._send, api._content, grpc.insecure_channel
-    sent = {}
-
-    def counted_send(self, method, target, *arguments, **options):
-        response = send(self, method, target, *arguments, **options)
-        sent[response] = (*_chain(), f"{method} {target}")
-        return response
-
-    def counted_content(response):
-        _await(sent.pop(response))
-        return content(response)
-
-    api.Api._send = counted_send
-    api._content = counted_content
+    channel = grpc.insecure_channel
+    api.Request = _Request
     grpc.insecure_channel = lambda *a, **k: grpc.intercept_channel(channel(*a, **k), _Calls())
     at_once.Thread = _Thread
     at_once.AtOnce._work = _one_call

@@ -157,7 +157,7 @@ def _update() -> Command:
 
 def _running(name: str, flags: str = "") -> tuple[str, ...]:
     """Return the lines that start a service, and wait for it."""
-    quick = "--update-monitor 1ms --stop-grace-period 0s"
+    quick = "--update-monitor 1ms"
     return (f"service create --name {name} {quick} {flags} --detach=false -- sleep 999",)
 
 
