@@ -98,8 +98,10 @@ def test_mistakes_are_found_before_during_and_after_a_deployment():
         assert limits.stdout.split() == [";", "none;"]
 
         # The node has no engine, so a task of a stack file would have an error of its own.
-        labels = ("-l", "com.docker.stack.namespace=blog", "-l", "overswam.sticky=true")
-        run("swarm", "service", "create", "--name", "blog_web", *labels, "sleep", "999")
+        labels = ("-l", "com.docker.stack.namespace=blog", "-l", "overswarm.allow=80 from apj")
+        create = ("swarm", "service", "create", "--name", "blog_web", "--network", "shop_back")
+        run(*create, *labels, "sleep", "999").check_returncode()
         errors = ("docker", "stack", "ps", "--no-trunc", "--format", "{{.Error}}", "blog")
-        eventually(lambda: "policy warning: service blog_web: label" in run(*errors).stdout, True)
+        warning = "policy warning: 'apj' in the rules of blog_web"
+        eventually(lambda: run(*errors).stdout, lambda text: warning in text)
         assert "policy" not in run("docker", "service", "ps", "blog_web").stdout
