@@ -275,6 +275,9 @@ PREDEFINED_LABEL: Final = "com.docker.swarm.predefined"
 TASK_LABEL: Final = "com.docker.swarm.task.id"
 """Label of the containers that belong to service tasks."""
 
+SERVICE_NAME_LABEL: Final = "com.docker.swarm.service.name"
+"""Label with the name of the service of such a container."""
+
 STACK_LABEL: Final = "com.docker.stack.namespace"
 """Label that holds the name of an object's stack."""
 

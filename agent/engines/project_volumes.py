@@ -11,8 +11,7 @@ from urllib.parse import quote
 import structlog
 
 from agent.engines.host import EnginePhase, HostEngine
-from swarm.contract import TASK_LABEL
-from swarm.docker.host_storage import SERVICE_NAME_LABEL
+from swarm.contract import SERVICE_NAME_LABEL, TASK_LABEL
 from swarm.docker.replica_volumes import adopted_by
 from swarm.errors import SwarmError
 from swarm.reports.volumes import (

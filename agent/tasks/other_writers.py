@@ -18,12 +18,11 @@ from typing import Any, Final, NamedTuple
 from agent.engines.adapter import Adapter
 from agent.tasks.host import ImageHost
 from agent.tasks.image_spec import node_description
-from swarm.contract import STACK_LABEL, TASK_LABEL
+from swarm.contract import SERVICE_NAME_LABEL, STACK_LABEL, TASK_LABEL
 from swarm.docker.client import EngineError
 from swarm.docker.compose_labels import compose_project
 from swarm.docker.containers import ListedContainer
 from swarm.docker.host_storage import (
-    SERVICE_NAME_LABEL,
     HostStorage,
     first_overlap,
     labels_of,

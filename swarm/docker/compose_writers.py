@@ -9,11 +9,10 @@ from __future__ import annotations
 import json
 from typing import Final
 
-from swarm.contract import PROJECT_LABEL, STACK_LABEL
+from swarm.contract import PROJECT_LABEL, SERVICE_NAME_LABEL, STACK_LABEL
 from swarm.docker.compose_labels import compose_project
 from swarm.docker.containers import ListedContainer
 from swarm.docker.host_storage import (
-    SERVICE_NAME_LABEL,
     Get,
     HostStorage,
     first_overlap,

@@ -19,8 +19,6 @@ from swarm.util.disk import DiskQueue
 Get: TypeAlias = Callable[..., Awaitable[Any]]
 """Sends a GET request to the engine, given a path and the query as keywords."""
 
-SERVICE_NAME_LABEL: Final = "com.docker.swarm.service.name"
-
 _TYPES: Final = {"bind": MOUNT_TYPE_BIND, "volume": MOUNT_TYPE_VOLUME}
 
 _links: Final = DiskQueue()
