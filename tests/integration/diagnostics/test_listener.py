@@ -16,7 +16,7 @@ from agent.api.leader_requests import listen
 from agent.engines.host import EnginePhase
 from swarm.api.overswarm.v1 import diagnostics_pb2 as pb
 from swarm.api.overswarm.v1 import diagnostics_pb2_grpc
-from swarm.docker.host_storage import SERVICE_NAME_LABEL
+from swarm.contract import SERVICE_NAME_LABEL
 from swarm.errors import NotFoundError
 from swarm.reports.facts import Facts, NodeFacts, Question
 
