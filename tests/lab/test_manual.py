@@ -182,7 +182,7 @@ def test_the_nightly_job_removes_only_unused_images(hosts, tmp_path):
         engine.docker("import", str(client_image), "docker:28-cli")
         engine.docker("import", str(empty_image), "only-here")
         engine.docker("import", "--change=LABEL untagged=", str(empty_image))
-        assert engine.docker("images", "-q", "--filter=label=untagged").strip()
+        assert engine.docker("images", "-aq", "--filter=label=untagged").strip()
         engine.docker("volume", "create", "data")
 
     # The images of this test are new, and with "0s", Docker keeps those of the current second.
@@ -191,7 +191,7 @@ def test_the_nightly_job_removes_only_unused_images(hosts, tmp_path):
     assert "Total reclaimed space" in hosts.docker("m1", "service", "logs", "prune")
     for engine in hosts.engines.values():
         images = engine.docker("images", "--format={{.Repository}}").split()
-        assert not engine.docker("images", "-q", "--filter=label=untagged").strip()
+        assert not engine.docker("images", "-aq", "--filter=label=untagged").strip()
         assert "only-here" in images
         assert "busybox" in images
         assert "data" in engine.docker("volume", "ls", "-q").split()
