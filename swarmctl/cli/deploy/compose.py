@@ -75,8 +75,7 @@ class Compose:
             refuse_includes(self._selection, replaced_file, config, self._config_after)
         self._complete(config, probe.result())
         directory = self._selection.directory()
-        if "\N{REPLACEMENT CHARACTER}" in json.dumps(config, ensure_ascii=False):
-            self._refuse_other_encodings()
+        self._refuse_other_encodings(json.dumps(config, ensure_ascii=False))
         if replaced:
             refuse_readers(self._selection, replaced, config, self._service_env_files())
         contents = {}
@@ -206,14 +205,18 @@ class Compose:
         arguments = replace(self._selection, env_files=env_files).arguments()
         return self._config(arguments, self._stdin, is_quiet=True)
 
-    def _refuse_other_encodings(self) -> None:
-        """Refuse a file of variables that is not UTF-8, whose bytes Compose silently replaces."""
+    def _refuse_other_encodings(self, resolved: str) -> None:
+        """Refuse variables that are not UTF-8, if Compose has replaced bytes in its result."""
+        if "\N{REPLACEMENT CHARACTER}" not in resolved:
+            return
         defaults = [".env", f"{self._selection.directory()}/.env"]
         files = self._selection.named_env_files() or defaults
         for paths in self._service_env_files().values():
             files += paths
         for path in filter(Path.is_file, map(Path, files)):
             decode(_read_file(path)[0], str(path))
+        for name, value in self._environment.items():
+            decode(os.fsencode(value), f"the variable {name}")
 
     def _service_env_files(self) -> dict[str, list[str]]:
         """Return the paths in each service's ``env_file``, which Compose normally leaves out."""
@@ -296,6 +299,7 @@ class Compose:
             name = definition["environment"]
             if not (value := self._variable(name)):
                 raise InvalidArgumentError(f"a secret or config needs the variable {name}: set it")
+            self._refuse_other_encodings(value)
             return value.encode()
         return str(definition.get("content", "")).encode()
 
