@@ -41,7 +41,7 @@ def require_compatible(who: str, theirs: str, ours: str = "") -> None:
     major, minor = _release_untrusted(ours)
     if _release_untrusted(theirs) >= (major, minor - 1):
         return
-    steps = f"drain it, install {ours} and reboot it"
+    steps = f"drain it, disable its daemon, reboot it and install {ours}"
     if minor:
         steps = f"upgrade it to {major}.{minor - 1}.0 first, or {steps}"
     raise PreconditionError(

@@ -70,7 +70,7 @@ async def test_a_node_of_an_outdated_release_cannot_join(swarm: Any, code_of: An
     request = ca_pb2.IssueNodeCertificateRequest(csr=csr, token=swarm.worker_token)
     stub = ca_pb2_grpc.NodeCAStub(channel)
     _, text = await code_of(stub.IssueNodeCertificate(request, metadata=((VERSION_KEY, "0.1.0"),)))
-    assert "or drain it, install" in text
+    assert "or drain it, disable its daemon, reboot it and install" in text
     assert len(swarm.view.nodes) == 1
 
 
