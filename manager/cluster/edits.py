@@ -39,9 +39,8 @@ def is_edited_since(service: Service, seen: int) -> bool:
     oldest = current = service.meta.version.index
     if service.last_edit is not None:
         oldest = service.last_edit.version.index
-    elif (
-        service.spec_version is not None
-    ):  # Stored data: Docker and our first releases keep no last edit.
+    elif service.spec_version is not None:
+        # Stored data: Docker and our first releases kept no last edit.
         oldest = service.spec_version.index + 1
     return not min(oldest, current) <= seen <= current
 
