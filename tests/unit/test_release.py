@@ -15,7 +15,9 @@ def test_a_manager_accepts_the_previous_release_and_the_next_one(theirs: str) ->
 
 @pytest.mark.parametrize("theirs", ["1.9.0", "2.0.0", "2.3.7"])
 def test_an_earlier_release_is_told_both_ways_to_catch_up(theirs: str) -> None:
-    steps = "upgrade it to 2.4.0 first, or drain it, disable its daemon, reboot it and install 2.5.1"
+    steps = (
+        "upgrade it to 2.4.0 first, or drain it, disable its daemon, reboot it and install 2.5.1"
+    )
     with pytest.raises(PreconditionError, match=f"m1 has Overswarm {theirs}.*; {steps}"):
         require_compatible("m1", theirs, ours="2.5.1")
 
